@@ -3,6 +3,8 @@
 #
 #   tests/run.sh [--no-install] [ARGUMENT ...]    passes the arguments to `cargo test`
 #   tests/run.sh [--no-install] -p CRATE [NAME]   runs the unit tests of one crate, such as kvs-store
+#
+# A test that hangs fails after KVS_TEST_TIMEOUT seconds (default: 1800; 0 means no limit).
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 # shellcheck source=deploy/release/prepare.sh
@@ -25,4 +27,8 @@ fi
 # threads share one limit of open files, which is often 1,024.
 threads=$(($(nproc) + 2))
 export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((threads < 16 ? threads : 16))}
-exec cargo test --locked "$@"
+# These variables can make a test run for hours, so they turn the default limit off.
+if [[ ! ${!KVS_SIM_*}${KVS_TEST_SCALE:-}${KVS_CHAOS_SECONDS:-}${KVS_RULES_DEPTH:-} ]]; then
+    export KVS_TEST_TIMEOUT=${KVS_TEST_TIMEOUT:-1800}
+fi
+exec cargo test --locked '--config=target."cfg(unix)".runner="tests/watchdog.sh"' "$@"

@@ -68,6 +68,18 @@ prepare_npm() {
     }
 }
 
+# actionlint checks the GitHub workflows. Debian 12 has no package of it.
+prepare_actionlint() {
+    local dir="$kvs_tools/actionlint" version=1.7.12
+    if [[ $(actionlint -version 2>/dev/null) == *"$version"* ]] || ((!prepare_install)); then return 0; fi
+    prepare_say "installing actionlint"
+    if conda_create "$dir" "actionlint==$version" 2>/dev/null; then
+        mkdir -p "$kvs_tools/bin" && ln -sf ../actionlint/bin/actionlint "$kvs_tools/bin/"
+    else
+        prepare_say "continuing without actionlint"
+    fi
+}
+
 # TypeScript checks the page's JavaScript against its JSDoc.
 prepare_typescript() { prepare_npm "$kvs_tools/typescript" typescript 7.1.2; }
 
@@ -78,7 +90,8 @@ prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
 # axe-core checks the page's accessibility.
 prepare_pytest() {
     local dir="$kvs_tools/pytest"
-    prepare_venv pytest 'pytest>=8,<10' 'pytest-xdist>=3.6,<4' playwright==1.66.1 py-consul==1.8.0
+    prepare_venv pytest 'pytest>=8,<10' 'pytest-xdist>=3.6,<4' 'pytest-timeout>=2.3,<3' \
+        playwright==1.66.1 py-consul==1.8.0
     if [[ -d $dir ]]; then prepare_npm "$dir" axe-core 4.14.1; fi
 }
 

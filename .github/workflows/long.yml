@@ -1,0 +1,95 @@
+# Runs the suites of tests/long.sh every week, each in its own job. Run the others by hand:
+#   bench              its targets depend on the hardware
+#   containers         needs a Docker engine of its own, and these jobs already run in a container
+#   hosts, kubernetes  need cgroup v1, which GitHub's runners lack
+#   record             writes the fixtures of a release
+name: Long runs
+
+on:
+  schedule:
+    - cron: "17 2 * * 6"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+jobs:
+  long:
+    name: ${{ matrix.suite }}
+    strategy:
+      fail-fast: false
+      # Leave some runners for pull requests.
+      max-parallel: 8
+      matrix:
+        suite:
+          - api
+          - chaos
+          - clients
+          - consul
+          - crash
+          - decade
+          - deploy
+          - fuzz
+          - limits
+          - links
+          - liveness
+          - locks
+          - machine
+          - members
+          - model
+          - mutants
+          - outside
+          - packages
+          - page
+          - restarts
+          - rollouts
+          - sentinel
+          - services
+          - sessions
+          - sim
+          - sites
+          - strong
+          - upgrade
+    runs-on: ubuntu-24.04
+    # The tests create network namespaces and mount file systems. --init reaps the nodes that they kill.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    # This is the most that GitHub allows.
+    timeout-minutes: 360
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+          # `upgrade` builds the previous release from the history.
+          fetch-depth: 0
+      # The container's user does not own the checkout.
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      # The image has Python, but not its venv module.
+      - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
+      - if: matrix.suite == 'consul' || matrix.suite == 'sentinel'
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
+      - if: matrix.suite == 'clients'
+        uses: actions/setup-node@v4
+        with:
+          node-version: 20
+      - name: Install the tools
+        run: |
+          . tests/e2e/tools.sh
+          prepare
+          prepare_ci_tools
+          echo "$HOME/.cache/kvs/tools/bin" >>"$GITHUB_PATH"
+      - if: matrix.suite == 'fuzz'
+        run: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools
+      - run: tests/long.sh ${{ matrix.suite }}
+      - if: failure() && matrix.suite == 'fuzz'
+        uses: actions/upload-artifact@v4
+        with:
+          name: failing-fuzz-inputs
+          path: target/fuzz/*/found
