@@ -233,10 +233,10 @@ enum Command {
     /// Remove a node from its cluster and stop it, once its writes are replicated
     Leave {
         /// Name of the node at --url, as a safeguard against removing the wrong one. With --force,
-        /// it may also be a member that is dead
+        /// you may also name a dead member
         name: String,
-        /// Leave even if no other member has all of this node's writes. They remain in its data
-        /// directory
+        /// Leave even if no other member has all of this node's writes. Those writes remain in its
+        /// data directory
         #[arg(long)]
         force: bool,
     },

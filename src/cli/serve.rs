@@ -62,9 +62,10 @@ pub(crate) struct Serve {
     /// without a token
     #[arg(long, value_name = "PATH", env = "KVS_SOCKET")]
     socket: Option<OsString>,
-    /// What a request without a token may do, e.g. 'read:prices write:shops/7'. The default is
-    /// nothing with `auth.keys_dir` and on a site with --socket, and everything otherwise. A `read`
-    /// scope also covers the private files that `kvs apply` has put under its prefix
+    /// Permissions for requests without a token, e.g. 'read:prices write:shops/7'. By default, such
+    /// requests may do nothing if `auth.keys_dir` is set, or if the node is a site with --socket.
+    /// On any other node, they may do everything. A `read` permission also covers the private files
+    /// that `kvs apply` has put under its prefix
     #[arg(long, value_name = "SCOPES", env = "KVS_ANONYMOUS_SCOPES", value_parser = parse_scopes)]
     anonymous_scopes: Option<String>,
     /// Run a standalone development node. It needs no configuration, and its data is deleted on

@@ -1,4 +1,5 @@
-//! What the pacers of members and sites have in common. Nothing here reads a clock.
+//! Code shared by the *pacers* of members and sites, which decide whether a connection is alive and
+//! when a sync session is due. Nothing here reads a clock.
 
 use std::time::Duration;
 

@@ -1,11 +1,13 @@
 //! What every part of a node needs from its host.
 //!
+//! - [`blocking`]: runs slow work on a separate thread.
 //! - [`certificate`]: creates, loads and reloads TLS certificates.
 //! - [`clock`]: the only source of time and randomness, which the simulator replaces.
 //! - [`config`]: the settings.
 //! - [`net`]: opens sockets.
 //! - [`telemetry`]: logs and metrics.
 
+pub mod blocking;
 pub mod certificate;
 pub mod clock;
 pub mod config;

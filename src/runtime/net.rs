@@ -1,4 +1,4 @@
-//! Binds sockets on machines whose network comes late, changes or is only partly there.
+//! Binds sockets on machines whose network comes up late, changes or is only partly available.
 
 use std::fs::{self, Permissions};
 use std::io;

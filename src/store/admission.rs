@@ -1,4 +1,4 @@
-//! Decides whether this node takes its clients' writes at all, whatever they ask for.
+//! Decides whether this node currently accepts writes from clients, regardless of their content.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

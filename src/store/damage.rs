@@ -1,8 +1,8 @@
-//! Finds damage, and reads what it has spared.
+//! Finds damage in the database, and reads the data that is still intact.
 //!
 //! The engine remembers when any read runs into damaged files, and the writer then has the database
-//! [repaired](super::repair). Until then, whoever needs the damaged part gets an error, never an
-//! absence.
+//! [repaired](super::repair). Until then, a read of the damaged part fails with an error, and never
+//! reports a key as missing.
 
 use std::ops::{ControlFlow, Range};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Decides what a node is fit for. Readiness, status, metrics, backups and the choice of a voter or
-//! a hub all follow from [`Store::check_fitness`].
+//! Decides which tasks a node is healthy enough to perform. Readiness, status, metrics, backups and
+//! the choice of a voter or a hub all follow from [`Store::check_fitness`].
 
 use std::time::Duration;
 

@@ -339,18 +339,7 @@ impl Store {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
         let store = self.clone();
-        let runtime = tokio::runtime::Handle::current();
-        if runtime.runtime_flavor() == tokio::runtime::RuntimeFlavor::CurrentThread {
-            return work(&store);
-        }
-        match runtime.spawn_blocking(move || work(&store)).await {
-            Ok(result) => result,
-            Err(failed) => match failed.try_into_panic() {
-                Ok(panic) => std::panic::resume_unwind(panic),
-                // The runtime is shutting down and will not poll this future again.
-                Err(_) => std::future::pending().await,
-            },
-        }
+        kvs_runtime::blocking::run(move || work(&store)).await
     }
 }
 

@@ -1,14 +1,16 @@
-//! The one remedy for damage: copy everything that can be read into a new database.
+//! Repairs a damaged database by copying everything that can be read into a new database.
 //!
 //! The indexes and the Merkle tree are derived again. The feed is dropped, and so is any history,
-//! report or remembered request that cannot be read. What else is [`Kept`] depends on what can be
-//! proved, not on which file was damaged:
+//! lost-write report or remembered request that cannot be read. What else is [`Kept`] depends on
+//! what can be proved, not on which file was damaged:
 //!
-//! - The context stays only if the records that were copied, with their values, add up to the sum in
-//!   the last commit. Without it, the node's peers send it what it lacks, instead of deleting their
-//!   own copies. That can bring back a value that only this node knew to be deleted or replaced.
-//! - The id and the votes stay only if they can be read, and the watermark confirms that commit as the
-//!   last. If records are missing, some of their files must be unreadable too.
+//! - The context is kept only if the copied records, with their values, add up to the sum in the
+//!   last commit. If the context is dropped, the node's peers send it the missing records, instead
+//!   of deleting their own copies. That can bring back a value that only this node knew to be
+//!   deleted or replaced.
+//! - The id and the votes are kept only if they can be read, and the watermark confirms that no
+//!   later commit is missing. They are also dropped if records are missing although no file is
+//!   unreadable, because votes could have vanished in the same way.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

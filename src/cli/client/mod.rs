@@ -1,7 +1,7 @@
 //! How commands talk to a node, on top of `kvs_client::transport`.
 //!
-//! Unlike a program, a person does not want to wait: each node gets one attempt, and a local write
-//! in doubt is never repeated.
+//! A person at a terminal does not want to wait through retries, so each node gets one attempt. A
+//! write to a local key is never retried if it may already have taken effect.
 
 mod options;
 mod rejection;

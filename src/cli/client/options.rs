@@ -17,9 +17,9 @@ const SERVICE_SOCKET: &str = "/run/kvs/kvs.sock";
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Client options")]
 pub(crate) struct ClientOptions {
-    /// URL of the node, or several separated by commas. Reads and requests for strong keys move on
-    /// to the next if one fails, and other writes if one cannot be reached. The default is
-    /// `unix:/run/kvs/kvs.sock` if you may use that socket, and otherwise `http://127.0.0.1:8080`
+    /// URL of the node, or several separated by commas. A request fails over to the next node only
+    /// if it cannot take effect twice. The default is `unix:/run/kvs/kvs.sock` if you may use that
+    /// socket, and otherwise `http://127.0.0.1:8080`
     #[arg(long, global = true, env = "KVS_URL", value_name = "URL")]
     pub url: Option<String>,
     /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.

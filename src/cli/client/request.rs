@@ -1,4 +1,4 @@
-//! A request, and whether it may go to the next node in `--url` if it fails.
+//! A request, and whether it may fail over to the next node in `--url` if it fails.
 
 use bytes::Bytes;
 use reqwest::header::{HeaderName, IF_MATCH};

@@ -32,8 +32,8 @@ Examples:
 It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted. To undo
 a delete, run `kvs export --from BACKUP PREFIX | kvs import -` instead.
 
-Tokens that were revoked since the backup work again until the node has met a peer. In a new
-cluster, revoke them again.";
+Tokens that were revoked since the backup work again until the node has connected to a peer. In a
+new cluster, revoke them again.";
 
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]

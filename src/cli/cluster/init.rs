@@ -1,6 +1,7 @@
 //! The `cluster init` command, which generates the files for every host in a cluster.
 //!
-//! Existing keys are reused, so it is safe to run again after adding a node or a token key.
+//! Existing credentials are reused, so it is safe to run again after adding a node or a signing
+//! key.
 
 use std::collections::BTreeSet;
 use std::fs;

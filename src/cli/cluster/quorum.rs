@@ -39,9 +39,9 @@ enum VotersCommand {
     Init(Founding),
     /// Start over after a majority of the voters has lost its data for good
     ///
-    /// The strong keys continue from the newest that the node at --url and its peers have. Writes
-    /// that none of them knows of are lost. Make sure that the lost voters cannot come back with
-    /// their old data before they have seen the new quorum.
+    /// Each strong key continues from the newest version that the node at --url or its peers have.
+    /// Writes that none of these nodes has are lost. Make sure that the lost voters cannot come
+    /// back with their old data before they have seen the new quorum.
     Recover(Founding),
 }
 
@@ -49,7 +49,8 @@ enum VotersCommand {
 struct Founding {
     #[command(flatten)]
     names: Names,
-    /// Go ahead although the node sees no majority of the members, or although the old voters answer
+    /// Proceed even if the node cannot see a majority of the members, or the old voters still
+    /// answer
     #[arg(long)]
     force: bool,
 }

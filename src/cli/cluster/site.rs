@@ -28,7 +28,7 @@ pub(crate) const AFTER_HELP: &str = "\
 Examples:
   kvs site add shop-7 --read config --write shops/7 > shop-7.join
   kvs serve --join shop-7.join --data-dir /var/lib/kvs    on the site; it needs no other file
-  kvs site list                                           see how the sites are, worst first
+  kvs site list                                           show the sites' health, worst first
   kvs site set shop-7 --read config --read prices         replace what it may read
   kvs site remove shop-7                                  lock it out
 
@@ -52,35 +52,37 @@ pub(crate) enum SiteCommand {
         #[arg(value_parser = parse_name)]
         name: Option<String>,
     },
-    /// Change a site's scope, hubs or quota. Each option replaces the whole list that it names
+    /// Change a site's prefixes, hubs or quota. Each option replaces the whole list that it names
     ///
-    /// Settings that you leave out stay as they are. The site stops serving keys that leave its
-    /// scope, but does not wipe them from its disk. Unsent writes that it may no longer make wait
-    /// there until you allow them again, or pass --accept-loss.
+    /// Settings that you leave out stay as they are. If you take read access away, the site stops
+    /// serving those keys, but does not wipe them from its disk. If you take write access away,
+    /// unsent writes to those keys wait on the site until you restore the access or pass
+    /// --accept-loss.
     Set {
         #[command(flatten)]
         site: Name,
         #[command(flatten)]
         settings: SiteOptions,
-        /// Let it read only what it may write
+        /// Let the site read only the prefixes that it may write
         #[arg(long, conflicts_with = "read")]
         no_read: bool,
-        /// Let it write nothing
+        /// Do not let the site write any key
         #[arg(long, conflicts_with = "write")]
         no_write: bool,
-        /// Let it dial the addresses that the members advertise
+        /// Let the site dial the addresses that the members advertise
         #[arg(long, conflicts_with = "hubs")]
         default_hubs: bool,
-        /// Turn the waiting writes that its scope forbids into reports, and clear its notice of a
-        /// damaged disk
+        /// Give up the unsent writes that the site is no longer allowed to make, and turn them into
+        /// lost-write reports. Also clear the site's notice of a damaged disk
         #[arg(long)]
         accept_loss: bool,
     },
-    /// Print a new join string for a site, and lock out the previous one
+    /// Print a new join string for a site, and invalidate the previous one
     ///
     /// The site keeps its data and its unsent writes. Restart it with the new join string.
     Rekey(Name),
-    /// Lock a site out for good. What it has sent stays, and its unsent writes remain on its disk
+    /// Lock a site out permanently. The cluster keeps the writes that the site has sent. Unsent
+    /// writes remain on the site's disk
     #[command(visible_alias = "rm")]
     Remove(Name),
 }
@@ -94,17 +96,18 @@ pub(crate) struct Name {
 
 #[derive(Debug, Args)]
 pub struct SiteOptions {
-    /// A prefix that it may read; '' is every key (repeatable)
+    /// A prefix that the site may read; '' is every key (repeatable)
     #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
     read: Option<Vec<Prefix>>,
-    /// A prefix that it may read and write; '' is every key (repeatable)
+    /// A prefix that the site may read and write; '' is every key (repeatable)
     #[arg(long, value_name = "PREFIX", value_parser = Prefix::parse)]
     write: Option<Vec<Prefix>>,
-    /// A member's peer address as the site reaches it or, where UDP is blocked, the URL of its HTTP
-    /// port (repeatable). A new site defaults to the addresses that the members advertise
+    /// The address at which the site reaches a member's peer port (repeatable). Where UDP is
+    /// blocked, give the URL of the member's HTTP port instead. A new site defaults to the
+    /// addresses that the members advertise
     #[arg(long = "hub", value_name = "HOST[:PORT]|URL", value_delimiter = ',')]
     hubs: Option<Vec<HubAddress>>,
-    /// The limit on its live values. A new site defaults to `256MiB`
+    /// The limit on the total size of the site's live values. A new site defaults to `256MiB`
     #[arg(long, value_name = "SIZE", value_parser = parse_quota)]
     quota: Option<u64>,
 }

@@ -23,7 +23,7 @@ pub(crate) struct Wait {
     /// The members that the node must sync with. Its own name is ignored
     #[arg(value_name = "NAME", group = "goal")]
     names: Vec<String>,
-    /// Instead, wait until the strong keys would keep their majority without the node
+    /// Instead, wait until a majority of the voters would still be available without this node
     #[arg(long, group = "goal")]
     restartable: bool,
     /// Instead, wait until the node uses the `ca.pem`, `node.pem` and `keys/` in this directory

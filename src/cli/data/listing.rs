@@ -38,8 +38,8 @@ pub(crate) struct Under {
 /// The `--consistency` option.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ConsistencyOption {
-    /// Under strong/: ask a majority of the voters (the default for a key), or read this node's
-    /// copy, which may lag (the default for a prefix)
+    /// How to read strong keys: ask a majority of the voters (the default for a single key), or
+    /// read this node's copy, which may be stale (the default for a prefix)
     #[arg(long, value_parser = ["quorum", "local"])]
     consistency: Option<String>,
 }

@@ -40,15 +40,15 @@ Examples:
 A lock under strong/ has one holder in the whole cluster, and needs a majority of the voters. List
 several nodes in --url to keep the lock when one of them fails.
 
-Any other lock works while the node is cut off, but only excludes clients of the same node. If
-clients of different nodes hold it and the nodes sync, one client reports the other when it next
-renews or releases the lock, and exits with status 1.
+A lock on a local key works while the node is cut off, but only excludes clients of the same node.
+If clients of different nodes hold the same lock and the nodes sync, one client reports the other
+when it next renews or releases the lock, and exits with status 1.
 
 The lock is held until the command and every process it started have exited, including daemons.
 Signals are forwarded to all of them, and Ctrl-Z is ignored. If kvs receives SIGKILL, so does the
 command's process group, but not processes that left it, e.g. under `setsid` or `timeout`.
 
-The lease is renewed while the command runs. If two thirds of it pass without a renewal, the
+The lease is renewed while the command runs. If two thirds of the lease pass without a renewal, the
 processes receive SIGTERM, followed by SIGKILL before the lease expires.
 
 If kvs is paused for longer than the lease, the command may keep running without the lock. To

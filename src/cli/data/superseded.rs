@@ -33,19 +33,19 @@ Examples:
   kvs superseded --resolve app/name --keep @merged     store a value you merged by hand
   kvs superseded --resolve app/name --dismiss          discard the lost write
 
-When two nodes write the same key concurrently, one of the writes loses in the merge. Only the
-node that accepted that write reports it, so check each member that your clients write to. Sites
-send their reports to the cluster, so you can resolve those on any member.
+When two nodes write the same key concurrently, one of the writes loses in the merge. Only the node
+that accepted that write reports it, so check each member that your clients write to. Sites send
+their lost-write reports to the cluster, so you can resolve their conflicts on any member.
 
 Values in the CAUSAL column:
   concurrent  the winning write was made without seeing the lost one
-  unknown     cannot be determined: more than 16 nodes wrote the key, the winner is gone, or
+  unknown     cannot be determined: over 16 processes wrote the key, the winner is gone, or
               correcting a slow clock made the value expire early
-  let_go      a value from another node that was deleted while this node was offline; or one
-              that a site had and the members have lost, as after a restore or a clone
+  let_go      a value from another node that was deleted while this node was offline, or a value
+              that a site had but the members have lost, e.g. after a restore or a clone
 
-A site's report is `unverified` if the site may not write the key, or was removed. It could be
-forged, so you can read and dismiss it, but not use --keep.
+A site's report is `unverified` if the site may not write the key, or was removed. Such a report
+could be forged, so you can read and dismiss it, but not use --keep.
 
 --keep only succeeds if the key is still at the winning version. If it has changed, review the
 new version and pass it with --expect-uuid. Both --keep and --dismiss remove the report. The
@@ -77,7 +77,7 @@ pub(crate) struct SupersededArgs {
     /// Value to store: `lost`, `winner`, `@FILE` to read a file, or `-` to read standard input
     #[arg(long, value_name = "lost|winner|@FILE|-", requires = "resolve", value_parser = keep)]
     keep: Option<Keep>,
-    /// Remove the report and leave the key as it is
+    /// Remove the lost-write report and leave the key as it is
     #[arg(long, requires = "resolve", conflicts_with_all = ["get", "keep"])]
     dismiss: bool,
     /// Write only if the key is at this version. Defaults to the winning version

@@ -49,7 +49,8 @@ lists are optional. `expected` accepts `uuid` and/or `timestamp`, or one of `dat
 `uuid` to make it safe to retry on the same node.
 
 Transactions are only atomic on a single node, so send all writes for a key to the same node. Other
-nodes receive the writes individually and may briefly show only some of them.
+nodes receive the writes individually and may briefly show only some of them. The exception is a
+transaction on the strong keys of one group, `strong/@NAME/`, which a majority decides as a whole.
 
 The exit status is 0 whichever branch runs. In scripts, use `-o json` and check `succeeded`."#;
 

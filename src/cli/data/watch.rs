@@ -23,9 +23,9 @@ Examples:
   kvs -o json watch flags | while read -r event; do ./reload; done
 
 If the connection drops or the node restarts, the watch resumes where it left off. If --url lists
-several nodes, it leaves one that has been silent for 7 s. If it may have missed changes, as after
-such a move, it prints `reset`, and you should read the keys again with `kvs scan`. With -o json,
-each line includes a `position` that you can pass to --since.";
+several nodes, the watch fails over when its node has been silent for 7 s. If the watch may have
+missed changes, for example after a failover, it prints `reset`, and you should read the keys again
+with `kvs scan`. With -o json, each line includes a `position` that you can pass to --since.";
 
 /// One line of `-o json` output.
 #[derive(Serialize)]

@@ -50,17 +50,20 @@ Examples:
   kvs apply nginx/ config/nginx --wait 10m    change it, and wait until every site runs it
 
 Each file becomes a key, and all other keys under the prefix are deleted. The same transaction
-writes a manifest, by which `kvs follow` knows when it has all the files. To roll back, apply the
-older commit. If a site has failed, applying the same files makes it try again. Send all applies of
-a prefix to the same member, never to a site.
+writes a manifest that lists the files, so that `kvs follow` knows when it has all of them. To roll
+back, apply the older commit. If a site has failed, applying the same files makes it try again. Send
+all applies of a prefix to the same member, never to a site.
 
-With --wait, the exit status is that of `kvs rollout` for this very apply, and JSON output has a
-second document with the rollout.
+With --wait, the exit status is that of `kvs rollout` for this apply, and JSON output has a second
+document with the rollout.
 
-`.git` is left out, and so is whatever .kvsignore names. So is what .gitignore or .ignore names,
-unless git tracks it. If any other file cannot be sent, a submodule is not checked out, a file is
-only a Git LFS pointer, or a .json file is invalid, nothing is written. The token needs the `read`
-and `write` scopes for the prefix.";
+`.git` and files that match .kvsignore are skipped. Files that match .gitignore or .ignore are
+skipped unless git tracks them.
+
+Nothing is written if any other file cannot be sent, a submodule is not checked out, a file is only
+a Git LFS pointer, or a .json file is invalid.
+
+The token needs the `read` and `write` permissions for the prefix.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -69,7 +72,7 @@ and `write` scopes for the prefix.";
 pub(crate) struct Apply {
     /// The directory to send
     dir: PathBuf,
-    /// The prefix that gets its files, e.g. `config/nginx`
+    /// The prefix that receives the files, e.g. `config/nginx`
     #[arg(value_parser = parse_prefix)]
     prefix: Prefix,
     /// Show the differences without writing anything
@@ -78,13 +81,14 @@ pub(crate) struct Apply {
     /// Do not ask before deleting keys that no earlier apply has listed
     #[arg(short, long)]
     yes: bool,
-    /// Make the followers replace files that were edited on their machines, even if nothing differs
+    /// Make the followers replace files that were edited on their machines, even if this apply
+    /// changes no file
     #[arg(long)]
     restore: bool,
     /// A name for this version. Defaults to the git commit, or to a hash of the files
     #[arg(long, value_name = "TEXT", value_parser = parse_name)]
     label: Option<String>,
-    /// Who applies it. Defaults to git's user.name, or to your login name
+    /// The author of this version. Defaults to git's user.name, or to your login name
     #[arg(long, value_name = "NAME", value_parser = parse_name)]
     author: Option<String>,
     /// Include files and directories that are not world-readable. Their contents are never shown,

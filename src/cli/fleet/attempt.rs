@@ -1,5 +1,5 @@
-//! What a follower remembers of an apply that has not worked, so that its retries also back off
-//! across restarts. A reload can kill the follower, or reboot its machine.
+//! A follower's record of an apply that has not succeeded. A reload can kill the follower or reboot
+//! its machine, so the record is kept on disk, and retries back off even across restarts.
 
 use std::time::Duration;
 

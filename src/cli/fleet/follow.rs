@@ -52,19 +52,20 @@ const AFTER_HELP: &str = r#"Example:
 Point your program at DIR/current. Once all files of a `kvs apply` have arrived, they are written to
 a new directory and checked. Then that symlink is switched, and the program is reloaded. If the
 reload fails, the last good files are put back and reloaded. Both commands run in a shell, in the
-directory of the version that is being checked or loaded. Only an apply that was sent to a member
-counts, so the clients of a site cannot choose the files.
+directory of the version that is being checked or loaded. The follower accepts only an apply that
+was sent to a member, so the clients of a site cannot choose the files.
 
 No other user may own or be able to write to DIR, or a directory above it. If a file is edited or
 deleted there, the follower only reports a warning. The next version replaces the file, and so does
 `kvs apply --restore`. A program that rewrites its own settings should work on a copy.
 
-On a site, the outcome is reported to `kvs rollout` in the key WRITE/.kvs-rollout/SITE/PREFIX, where
-WRITE is a prefix that the site may write. Run only one follower for each prefix on a site. Unless
-it ran with --once, the site's health shows if it stops.
+On a site, the follower writes its status for `kvs rollout` to the key
+WRITE/.kvs-rollout/SITE/PREFIX, where WRITE is a prefix that the site may write. Run only one
+follower for each prefix on a site. If a follower stops, the site's health shows a problem, unless
+the follower ran with --once.
 
-It keeps trying while it cannot use DIR, or its node is down or refuses the token. It reads
---token-file again for each try."#;
+The follower keeps retrying if it cannot use DIR, if its node is down, or if the node refuses the
+token. It reads --token-file again for each attempt."#;
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -72,7 +73,7 @@ pub(crate) struct Follow {
     /// A prefix that `kvs apply` writes
     #[arg(value_parser = parse_prefix)]
     prefix: Prefix,
-    /// The directory to keep. The files appear in DIR/current
+    /// The directory to keep up to date. The files appear in DIR/current
     dir: PathBuf,
     /// A command that must accept the new files before they are used
     #[arg(long, value_name = "COMMAND")]
@@ -83,13 +84,15 @@ pub(crate) struct Follow {
     /// Kill a command after this long, and count it as failed
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
-    /// Write the report to this key as well
+    /// Write the follower's status to this key as well
     #[arg(long, value_name = "KEY", value_parser = Key::parse)]
     report: Option<Key>,
-    /// Update once and exit, with status 0 only if the node's version is running
+    /// Update once and exit. The exit status is 0 only if the version that the node has is now in
+    /// use
     #[arg(long)]
     once: bool,
-    /// Refuse an http:// URL. While the node is down, any user of its machine could answer there
+    /// Refuse an http:// URL. While the node is down, any user of its machine could listen on its
+    /// port and supply the files
     #[arg(long)]
     no_plain_http: bool,
 }

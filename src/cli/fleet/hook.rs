@@ -1,7 +1,7 @@
 //! Runs a follower's `--check` or `--reload` command.
 //!
-//! Unlike a command under `kvs lock`, it has no terminal, and one that succeeds may leave a daemon
-//! behind.
+//! Unlike a command under `kvs lock`, such a hook has no terminal. A hook that succeeds may leave a
+//! daemon running.
 
 use std::io::{self, PipeReader, Read as _, Write as _};
 use std::os::unix::process::CommandExt as _;

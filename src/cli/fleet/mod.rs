@@ -1,8 +1,13 @@
 //! The commands that take a directory to every site: `apply`, `follow` and `rollout`.
 //!
-//! A follower keeps its files in `versions`, whose `ownership` it checks. It notes each `attempt`,
-//! runs the user's commands through `hook`, and sends a `report`. An apply asks `git` which files
-//! belong to the directory.
+//! A *follower* is a running `kvs follow`. It uses these modules:
+//!
+//! - `versions` stores the files, and `ownership` checks that no other user can change them.
+//! - `attempt` remembers an apply that has not succeeded.
+//! - `hook` runs the user's commands.
+//! - `report` publishes the follower's status.
+//!
+//! `kvs apply` uses `git` to find out which files belong to the directory.
 
 pub(crate) mod apply;
 mod attempt;

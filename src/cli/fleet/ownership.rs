@@ -1,8 +1,8 @@
 //! Checks that no other user can change a follower's directory.
 //!
-//! A follower runs commands among its files, usually as root. Whoever can write to a directory on
-//! the way to those files can replace them. Once a path has passed, only a trusted user can change
-//! where it leads, so nobody can win a race between the check and the use.
+//! A follower runs commands among its files, usually as root. Whoever can write to any directory
+//! above those files can replace them. Once a path has passed the check, only a trusted user can
+//! change where it leads, so nobody can win a race between the check and the use.
 
 use std::fs::{self, DirBuilder, Metadata};
 use std::io;

@@ -1,4 +1,4 @@
-//! Tells the office what a follower has done.
+//! Publishes a follower's status, so that `kvs rollout` can show it.
 
 use std::collections::BTreeMap;
 

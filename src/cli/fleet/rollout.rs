@@ -1,4 +1,4 @@
-//! The `rollout` command, which shows how far an apply has come.
+//! The `rollout` command, which shows which sites run the latest apply.
 
 use std::time::Duration;
 
@@ -26,20 +26,21 @@ const NAMED_MAX: usize = 20;
 
 const AFTER_HELP: &str = "\
 Examples:
-  kvs rollout config/nginx                             see how far the last apply has come
+  kvs rollout config/nginx                             show which sites run the last apply
   kvs rollout config/nginx --wait 10m --ignore-away    wait for the sites that were connected
 
 Every site that may read the prefix is expected to run `kvs follow`. The exit status is 0 if all of
-them run the last apply, or did when they were last connected. It is 1 if any has failed or not
-reported, or if the keys have drifted from the manifest. Waiting ends early once a site has failed
-and the other connected ones have reported.
+them run the last apply, or did when they were last connected. The exit status is 1 if a site has
+failed or has not sent its status, or if the keys no longer match the manifest (the list of files
+that `kvs apply` wrote). Waiting ends early once a site has failed and the other connected sites
+have sent their status.
 
-The status is also 1 if none of the sites is connected, because the apply may have cut them all off.
-With --ignore-away, it is enough that a site confirmed this apply before it left.
+The exit status is also 1 if none of the sites is connected, because the apply may have cut them all
+off. With --ignore-away, it is enough that a site confirmed this apply before it disconnected.
 
-In a pipeline, use `kvs apply --wait`. This command judges whichever apply its node has, which may
-not be yours. The token needs the `read` scope for the prefix. To show why a site has failed, it
-must also be able to read that site's keys.";
+In a pipeline, use `kvs apply --wait`. `kvs rollout` checks whichever apply its node has, which may
+not be yours. The token needs the `read` permission for the prefix. To show why a site has failed,
+the token must also be able to read that site's keys.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -57,11 +58,12 @@ pub(crate) struct Gate {
     /// Wait up to this long for the sites, and fail if another apply replaces this one
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) wait: Option<Duration>,
-    /// Expect only this site, if others may read the prefix but do not follow it (repeatable)
+    /// Expect only this site to run the apply (repeatable). Use this if other sites may read the
+    /// prefix but do not follow it
     #[arg(long = "site", value_name = "NAME", value_delimiter = ',')]
     sites: Vec<String>,
-    /// Succeed without the sites that have been away since before the apply, as long as one site
-    /// has confirmed it
+    /// Ignore sites that have been disconnected since before the apply. At least one site must
+    /// still confirm the apply
     #[arg(long)]
     ignore_away: bool,
 }

@@ -9,7 +9,8 @@
 //! .versions/lock                  contains the time of the last apply that was in use
 //! ```
 //!
-//! Each step is on disk before the next begins, so after a power cut the links tell what to do.
+//! Each step is on disk before the next begins, so after a power cut the links show the follower
+//! how to recover.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions, TryLockError};

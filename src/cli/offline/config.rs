@@ -28,8 +28,8 @@ pub(crate) enum ConfigCommand {
     /// Validate a configuration file without starting a node
     ///
     /// Applies environment variables just like `serve` and reports all problems at once, including
-    /// unknown settings, invalid values, and secrets, certificates or keys that are unreadable,
-    /// invalid or mismatched.
+    /// unknown settings, invalid values, and credentials that are unreadable, invalid or
+    /// mismatched.
     Check {
         /// Configuration file
         file: PathBuf,

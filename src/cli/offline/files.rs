@@ -1,4 +1,4 @@
-//! Reads and writes certificates, keys and secrets. No file is overwritten without `force`.
+//! Reads and writes certificates, private keys and secrets. No file is overwritten without `force`.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Read, Write};

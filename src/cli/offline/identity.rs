@@ -28,8 +28,8 @@ pub(crate) enum Cert {
         /// by the old one
         #[arg(long)]
         force: bool,
-        /// Have the CA in this directory sign the new one, so that sites that know only the old CA
-        /// can still connect. Never use this after a theft
+        /// Have the CA in this directory sign the new CA, so that sites that know only the old CA
+        /// can still connect. Never use this after credentials have been stolen
         #[arg(long, value_name = "DIR")]
         signed_by: Option<PathBuf>,
     },
@@ -44,7 +44,7 @@ pub(crate) enum Cert {
         /// defaults to the hosts in the old one
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
-        /// Overwrite the node's certificate and key
+        /// Overwrite the node's certificate and private key
         #[arg(long)]
         force: bool,
     },
@@ -68,8 +68,9 @@ pub(crate) enum GossipKeyCommand {
     },
     /// Write a new gossip key to a running node's secret file
     ///
-    /// The node picks up the change within seconds and distributes the key. The old key stays in
-    /// use until every connected member has the new one. The others get it when they return.
+    /// The node picks up the change within seconds and distributes the new gossip key. The old
+    /// gossip key stays in use until every connected member has the new one. Members that are
+    /// offline get it when they reconnect.
     Rotate {
         /// The node's secret file (`gossip.key_file`)
         #[arg(long)]

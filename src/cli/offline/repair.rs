@@ -22,11 +22,12 @@ Stop the node first. Everything that can be read is copied into a new database, 
 room for a second copy. The old files are kept beside it until you delete them or another
 repair replaces them.
 
-The node gets a new id. In a cluster, it fetches what it lost from a peer before it serves again,
-and nothing is deleted elsewhere. If records were lost, values that only this node knew to be deleted
-may come back.
+The node gets a new id. In a cluster, it fetches the lost records from a peer before it serves
+again, and nothing is deleted elsewhere. If records were lost, values that only this node knew to be
+deleted may come back.
 
-This also releases a node that was sent away as a duplicate. Stop the other one first.";
+A repair also lets a node start again after it was rejected as a duplicate of another node. Stop
+that other node first.";
 
 pub(crate) fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
     let fail = |problem: String| CliError::Usage(format!("cannot repair: {problem}"));

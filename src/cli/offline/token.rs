@@ -28,7 +28,7 @@ Examples:
   kvs token new --key ops.key --scope admin --expires 12h
   kvs token new --key ops.key --scope read:app --scope cas:app/locks --expires 30d --sub worker
 
-Scopes:
+Permissions (--scope):
   read:PREFIX   read, list and watch keys, and view their history
   write:PREFIX  write keys, with or without conditions
   cas:PREFIX    write keys only when expecting a specific version or a missing key
@@ -52,11 +52,13 @@ pub(crate) enum TokenCommand {
     },
     /// Create a token and print it
     New(New),
-    /// Create a token with the subject and scopes of an older one, and print it
+    /// Create a token with the subject and permissions of an older one, and print it
     ///
-    /// Consul sessions and their locks belong to a token's subject, so a client that switches to the
-    /// new token keeps them. The old token stays valid until it expires. This works offline, so it
-    /// cannot tell if that was revoked: take it from your own records, not from whoever asks.
+    /// Consul sessions and their locks belong to a token's subject, so a client that switches to
+    /// the new token keeps them. The old token stays valid until it expires.
+    ///
+    /// This command works offline, so it cannot tell whether the old token was revoked. Take the
+    /// old token from your own records, not from the person who asks for the renewal.
     Renew(Renew),
     /// Show a token's claims without verifying its signature
     Show {
@@ -67,7 +69,8 @@ pub(crate) enum TokenCommand {
     },
     /// Revoke a token across the whole cluster
     ///
-    /// Requires the `admin` scope. Any watches and waiting requests that use the token are closed.
+    /// Requires the `admin` permission. Any watches and waiting requests that use the token are
+    /// closed.
     Revoke {
         /// The token, or its ID (shown as jti by `kvs token show` and `kvs token new -o json`)
         #[arg(value_name = "TOKEN|JTI")]
@@ -98,7 +101,7 @@ pub(crate) struct Renew {
     /// Token to renew. It may have expired
     #[arg(value_name = "TOKEN")]
     old: String,
-    /// Private key that signed it
+    /// Private key that signed the old token
     #[arg(long, value_name = "FILE")]
     key: PathBuf,
     /// Lifetime of the new token [default: that of the old one]

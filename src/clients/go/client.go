@@ -1,7 +1,8 @@
 // Package kvs is a client for kvs.
 //
-// Anything that several processes count or claim belongs under strong/. Other keys are local: each
-// node decides their swaps alone, so two nodes can both accept a swap of the same version.
+// Keep counters, locks and unique names that several processes share under strong/. Other keys are
+// local: each node decides their swaps alone, so two nodes can both accept a swap of the same
+// version.
 //
 // A string is stored as text, a []byte as it is, and anything else as JSON.
 package kvs
@@ -12,7 +13,7 @@ import (
 	"time"
 )
 
-// Client uses the first node of its list that works. Goroutines can share it.
+// Client uses the first working node in its list. Goroutines can share it.
 //
 // If a call ends because of its context, errors.Is finds the context's error. A write that may have
 // taken effect always has the code "outcome_unknown".
@@ -21,7 +22,7 @@ type Client struct {
 	seen  seenWrites
 }
 
-// Get reads the value of key into a pointer, or fails with "key_not_found".
+// Get reads the value of key into the variable that you point to, or fails with "key_not_found".
 func (c *Client) Get(ctx context.Context, key string, into any) error {
 	found, err := c.read(ctx, key)
 	if err != nil {
@@ -30,8 +31,8 @@ func (c *Client) Get(ctx context.Context, key string, into any) error {
 	return found.decode(into)
 }
 
-// Read reads the value of key into a pointer, and returns its version and its expiry. If the key
-// does not exist, it returns the zero Entry and no error.
+// Read reads the value of key into the variable that you point to, and returns its version and its
+// expiry. If the key does not exist, it returns the zero Entry and no error.
 func (c *Client) Read(ctx context.Context, key string, into any) (Entry, error) {
 	found, err := c.read(ctx, key)
 	if err != nil {
@@ -41,7 +42,7 @@ func (c *Client) Read(ctx context.Context, key string, into any) (Entry, error) 
 }
 
 // Put stores a value, which expires after ttl unless that is 0. It returns the new version, or the
-// zero Version if the first response was lost.
+// zero Version if the write succeeded but its first response was lost.
 func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Duration) (Version, error) {
 	content, err := encode(value, envelope{})
 	if err != nil {
@@ -70,9 +71,9 @@ func (c *Client) DeleteIf(ctx context.Context, key string, expected Version) (Sw
 	return swap, err
 }
 
-// CAS stores a value if key has the expected version. Set only UUID or Timestamp to expect just
-// that, or neither to expect that the key does not exist. The value expires after ttl unless that
-// is 0. A lost swap is not an error.
+// CAS stores a value if key has the expected version. To compare only the UUID or only the
+// Timestamp, set only that field. The zero Version expects that the key does not exist. The value
+// expires after ttl unless that is 0. A version mismatch is reported in the Swap, not as an error.
 func (c *Client) CAS(
 	ctx context.Context, key string, expected Version, value any, ttl time.Duration,
 ) (Swap, error) {
@@ -86,8 +87,9 @@ func (c *Client) CAS(
 // Update replaces the value with change(value), and returns the new value. An existing key keeps its
 // expiry. A missing key begins as T's zero value, and expires after ttl unless that is 0.
 //
-// change runs again if another client writes first, but only one result is stored. Update fails if T
-// would drop or rename a field, or round a number. json.RawMessage holds any JSON.
+// change runs again if another client writes first, but only one result is stored. Update fails if
+// decoding the value into T would drop or rename a field, or round a number. Use json.RawMessage to
+// accept any JSON.
 func Update[T any](
 	ctx context.Context, c *Client, key string, ttl time.Duration, change func(T) T,
 ) (T, error) {
@@ -112,8 +114,8 @@ func Update[T any](
 	}
 }
 
-// Touch lets key expire ttl from now, or never if ttl is 0. This gives the key a new version. It
-// returns whether the key exists.
+// Touch makes key expire ttl from now, or removes its expiry if ttl is 0. This gives the key a new
+// version. It returns whether the key exists.
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
 	r := c.request("POST", "touch", key, conditional)
 	r.path += "?ttl=" + or(duration(ttl), "none")
@@ -132,7 +134,8 @@ func (c *Client) History(ctx context.Context, key string) (all []Revision, err e
 	return all, ignoring("key_not_found", err)
 }
 
-// List returns the keys under prefix with the bytes of their values. It is not a snapshot.
+// List returns the keys under prefix with the bytes of their values. The result is not a snapshot:
+// keys can change while they are being listed.
 func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, error) {
 	r := request{method: "GET", isStrong: isStrong(prefix + "/"), seen: c.seen.under(prefix)}
 	all := map[string][]byte{}
@@ -155,7 +158,7 @@ func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, er
 }
 
 // IsConnected reports whether the node that serves this client's local keys is connected to another
-// member or, if it is a site, to a hub. It is false if no node answers.
+// member (or to a hub, if the node is a site). It is false if no node answers.
 func (c *Client) IsConnected(ctx context.Context) (bool, error) {
 	return c.nodes.isConnected(ctx, c.nodes.current(false), len(c.nodes.endpoints))
 }

@@ -20,7 +20,8 @@ const (
 )
 
 // Work runs while a lock is held. token is the fencing token, which is greater than that of any
-// earlier holder. If the lock cannot be renewed, ctx ends while a third of the lease is left.
+// earlier holder. If the lock cannot be renewed, ctx is cancelled while a third of the lease is
+// left, so that the work has time to stop.
 type Work = func(ctx context.Context, token int64) error
 
 // Lock waits for the lock key, and holds it while work runs. If this process dies, the lock is free
@@ -31,8 +32,9 @@ func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration, work W
 	return c.TryLock(ctx, key, ttl, forever, work)
 }
 
-// TryLock is like Lock, but the wait fails with "lock_timeout" after timeout. With a timeout of 0, it
-// asks once, and fails like any other call if there is no majority.
+// TryLock is like Lock, but the wait fails with "lock_timeout" after timeout. With a timeout of 0,
+// the client tries to take the lock once, and fails like any other call if no majority of the
+// voters is available.
 func (c *Client) TryLock(
 	ctx context.Context, key string, ttl, timeout time.Duration, work Work,
 ) (err error) {

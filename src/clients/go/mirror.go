@@ -6,8 +6,9 @@ import (
 	"sync"
 )
 
-// Mirror keeps its last values while no node answers. After a permanent error, such as an expired
-// token, reading it returns that error. With a token file, it waits for a new token instead.
+// Mirror is an in-memory copy of a prefix. It keeps its last values while no node answers. After a
+// permanent error, such as an expired token, reading the mirror returns that error. If the token
+// comes from a file, the client waits for a new token in that file instead.
 type Mirror struct {
 	stream  *stream
 	changes map[string]*envelope // since the last "ready"; nil stands for a delete
@@ -19,8 +20,8 @@ type Mirror struct {
 }
 
 // Mirror returns a complete copy of prefix and the keys under it, which stays current until ctx
-// ends. Unless onChange is nil, it is called once the copy is complete, and after each change. The
-// copy never shows a part of a transaction that its node has committed.
+// ends. Unless onChange is nil, it is called once the copy is complete, and after each change. A
+// transaction that was committed on the mirror's node appears in the copy all at once.
 func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirror)) (*Mirror, error) {
 	m := &Mirror{changes: map[string]*envelope{}}
 	begun := make(chan error, 1)
@@ -51,7 +52,8 @@ func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirro
 	return m, <-begun
 }
 
-// Get reads the value of key, which includes the prefix, or fails with "key_not_found".
+// Get reads the value of key, or fails with "key_not_found". Pass the full key, including the
+// prefix.
 func (m *Mirror) Get(key string, into any) error {
 	m.mutex.RLock()
 	defer m.mutex.RUnlock()

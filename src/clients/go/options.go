@@ -15,14 +15,13 @@ import (
 type Option func(*nodes)
 
 // WithTimeout sets how long a node may be silent before it counts as failed. The default is 7 s,
-// because a node can take 5 s to find that it has no majority. An upload gets another second for
-// every 10 kB.
+// because a node can take 5 s to find that it cannot reach a majority of the voters. An upload gets
+// another second for every 10 kB.
 func WithTimeout(timeout time.Duration) Option {
 	return func(n *nodes) { n.timeout = shorter(timeout, forever) }
 }
 
-// WithRetryFor sets for how long a call starts new attempts. The default is 20 s, and 0 allows one
-// attempt.
+// WithRetryFor sets how long a call keeps retrying. The default is 20 s, and 0 allows one attempt.
 func WithRetryFor(span time.Duration) Option { return func(n *nodes) { n.retryFor = span } }
 
 // FromEnv calls New with KVS_URL, KVS_TOKEN and KVS_CA. Without a token, it uses KVS_TOKEN_FILE.
@@ -35,7 +34,8 @@ func FromEnv(options ...Option) (*Client, error) {
 	return c, err
 }
 
-// New takes the nodes, separated by commas, a token and a PEM file. Each may be empty.
+// New creates a client from the URLs of the nodes, separated by commas, an access token, and the
+// path of a PEM file with the CAs to trust. Each of the three may be empty.
 func New(urls, token, ca string, options ...Option) (*Client, error) {
 	n := &nodes{timeout: 7 * time.Second, retryFor: 20 * time.Second}
 	for _, option := range options {

@@ -5,7 +5,7 @@ import (
 	"encoding/json"
 )
 
-// Outcome says which list of a transaction has run, and has a result for each of its operations.
+// Outcome says which branch of a transaction has run, and has a result for each of its operations.
 type Outcome struct {
 	Succeeded bool
 	Failed    []int // the comparisons that failed
@@ -13,7 +13,7 @@ type Outcome struct {
 }
 
 // Txn runs a transaction, which is any value whose JSON has the lists that "kvs txn --help"
-// describes. It never runs twice.
+// describes. The transaction never runs twice, even if the client retries the request.
 func (c *Client) Txn(ctx context.Context, txn any) (outcome Outcome, err error) {
 	var lists struct {
 		Compare          []struct{ Key string }

@@ -30,9 +30,9 @@ type Revision struct {
 
 // Swap is the result of CAS or DeleteIf.
 //
-// If the key was as expected, Version is the new version, or zero if the first response was lost.
-// Otherwise Value and Version are the current ones, or zero if the key does not exist. Value is also
-// nil if the token may not read it.
+// If the key was as expected, Version is the new version, or zero if the write succeeded but its
+// first response was lost. Otherwise Value and Version are the current ones, or zero if the key
+// does not exist. Value is also nil if the token may not read it.
 type Swap struct {
 	Swapped bool
 	Version Version

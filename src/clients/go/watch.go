@@ -19,17 +19,18 @@ const silenceMax = 7 * time.Second // a node that misses two heartbeats counts a
 // Change is what a Watch yields.
 type Change struct {
 	// Type is "put", "delete", "expire" or "reset". After a reset, changes may have been missed, for
-	// example because the watch has moved to another node. Read the keys again.
+	// example because the watch has failed over to another node. Read the keys again.
 	Type    string
 	Key     string
 	Value   []byte  // of a put; nil if it exceeds 64 KiB or is no longer stored
 	Version Version // of a put
 }
 
-// Watch has the changes under a prefix, in the order in which a node has stored them.
+// Watch delivers the changes under a prefix, in the order in which a node has stored them.
 type Watch struct {
 	// Changes stays open while no node answers. It is closed when the context ends, or after a
-	// permanent error, such as an expired token. With a token file, it waits for a new token instead.
+	// permanent error, such as an expired token. If the token comes from a file, the client waits for
+	// a new token in that file instead.
 	Changes <-chan Change
 	err     atomic.Pointer[error]
 }

@@ -1,25 +1,34 @@
 // A client for kvs. All times are in seconds.
 
 export interface ClientOptions {
-  /** The nodes, separated by commas. The default is KVS_URL. */
+  /** The URLs of the nodes, separated by commas. The default is KVS_URL. */
   url?: string;
-  /** The default is KVS_TOKEN. */
+  /** The access token. The default is KVS_TOKEN. */
   token?: string;
-  /** Used if there is no token, and read again for each request. The default is KVS_TOKEN_FILE. */
+  /**
+   * A file with the token, used if there is no `token`. It is read again for each request. The
+   * default is KVS_TOKEN_FILE.
+   */
   tokenFile?: string;
-  /** A PEM file. The default is KVS_CA, or else the trust store of Node.js. */
+  /**
+   * A PEM file with the CAs to trust. The default is KVS_CA, or else the trust store of Node.js.
+   */
   ca?: string;
   /**
    * How many seconds a node may be silent before it counts as failed. The default is 7, because a
-   * node can take 5 to find that it has no majority. An upload gets one more for every 10 kB.
+   * node can take 5 seconds to find that it cannot reach a majority of the voters. An upload gets
+   * another second for every 10 kB.
    */
   timeout?: number;
-  /** For how many seconds a call starts new attempts. The default is 20, and 0 allows one. */
+  /** How many seconds a call keeps retrying. The default is 20, and 0 allows one attempt. */
   retryFor?: number;
 }
 
 export interface CallOptions {
-  /** Ends the call with the signal's reason, or with `outcome_unknown` if it may have written. */
+  /**
+   * Aborts the call, which rejects with the signal's reason. If a write may already have taken
+   * effect, the call rejects with `outcome_unknown` instead.
+   */
   signal?: AbortSignal;
 }
 
@@ -32,11 +41,14 @@ export interface LockOptions {
   /** If this process dies, the lock is free after this many seconds. The default is 15. */
   ttl?: number;
   /**
-   * The wait fails with `lock_timeout` after this many seconds. With 0, the client asks once, and
-   * fails like any other call if there is no majority.
+   * The wait fails with `lock_timeout` after this many seconds. With 0, the client tries to take
+   * the lock once, and fails like any other call if no majority of the voters is available.
    */
   timeout?: number;
-  /** Ends the wait with the signal's reason. Later on, it aborts the lease's signal. */
+  /**
+   * Aborts the wait with the signal's reason. Once the lock is held, aborting this signal aborts
+   * the lease's signal.
+   */
   signal?: AbortSignal;
 }
 
@@ -69,15 +81,15 @@ export interface Swap {
   /** Whether the key was as expected. */
   swapped: boolean;
   /**
-   * If the swap won, the new version, or `undefined` if the first response was lost. If the swap
-   * lost, the current version, or `undefined` if the key does not exist.
+   * If the swap won, the new version, or `undefined` if the write succeeded but its first response
+   * was lost. If the swap lost, the current version, or `undefined` if the key does not exist.
    */
   version?: Version;
-  /** If the swap lost, the current value, unless the token may not read it. */
+  /** If the swap lost, the current value. It is omitted if the token may not read the key. */
   value?: any;
 }
 
-/** `kvs txn --help` describes the lists. */
+/** A transaction. `kvs txn --help` describes the three lists. */
 export interface Txn {
   compare?: { key: string; expected: object }[];
   success?: object[];
@@ -93,7 +105,7 @@ export interface Outcome {
 
 export interface Change {
   /**
-   * After a `reset`, changes may have been missed, for example because the watch has moved to
+   * After a `reset`, changes may have been missed, for example because the watch has failed over to
    * another node. Read the keys again.
    */
   type: 'put' | 'delete' | 'expire' | 'reset';
@@ -106,11 +118,14 @@ export interface Change {
 }
 
 /**
- * Keeps its last values while no node answers. After a permanent error, such as an expired token,
- * reading it throws that error. With a token file, it waits for a new token instead.
+ * An in-memory copy of a prefix. It keeps its last values while no node answers. After a permanent
+ * error, such as an expired token, reading the mirror throws that error. If the token comes from a
+ * file, the client waits for a new token in that file instead.
  */
 export interface Mirror {
-  /** Returns the value of `key`, which includes the prefix. Do not modify the value. */
+  /**
+   * Returns the value of `key`. Pass the full key, including the prefix. Do not modify the value.
+   */
   get(key: string): any;
   /** Returns all keys and values. */
   all(): Map<string, any>;
@@ -127,7 +142,7 @@ export interface Lease {
   token: number;
   /**
    * Turns false when the work should stop: if your signal aborts, or if the lock cannot be renewed.
-   * In that case, a third of the lease is still left.
+   * If renewal has failed, a third of the lease is still left.
    */
   held(): boolean;
   /** Aborts when `held()` turns false. */
@@ -148,10 +163,11 @@ export class KvsError extends Error {
 }
 
 /**
- * Uses the first node of its list that works.
+ * Uses the first working node in its list.
  *
- * Anything that several processes count or claim belongs under `strong/`. Other keys are local:
- * each node decides their swaps alone, so two nodes can both accept a swap of the same version.
+ * Keep counters, locks and unique names that several processes share under `strong/`. Other keys
+ * are local: each node decides their swaps alone, so two nodes can both accept a swap of the same
+ * version.
  *
  * A string is stored as text, a Uint8Array as it is, and anything else as JSON. A value that JSON
  * would change, such as a Map, a Date or NaN, is refused with a TypeError. An integer beyond
@@ -166,7 +182,10 @@ export class Client {
   /** Returns the value of `key` with its version and its expiry, or `undefined` if it has none. */
   read(key: string, options?: CallOptions): Promise<Entry | undefined>;
 
-  /** Stores a value. Returns the new version, or `undefined` if the first response was lost. */
+  /**
+   * Stores a value. Returns the new version, or `undefined` if the write succeeded but its first
+   * response was lost.
+   */
   put(key: string, value: unknown, options?: WriteOptions): Promise<Version | undefined>;
 
   /** Deletes `key` if it exists. */
@@ -183,7 +202,7 @@ export class Client {
    * the key expires after `ttl`. An existing key keeps its expiry.
    *
    * `change` runs again if another client writes first, but only one result is stored. If the value
-   * has a fraction that a number would round, this throws a TypeError.
+   * has a fraction that a JavaScript number would round, this throws a TypeError.
    */
   update<T>(
     key: string,
@@ -192,18 +211,23 @@ export class Client {
   ): Promise<T>;
 
   /**
-   * Lets `key` expire `ttl` seconds from now, or never if that is `null`. This gives the key a new
-   * version. Returns whether the key exists.
+   * Makes `key` expire `ttl` seconds from now, or removes its expiry if `ttl` is `null`. This gives
+   * the key a new version. Returns whether the key exists.
    */
   touch(key: string, ttl: number | null, options?: CallOptions): Promise<boolean>;
 
   /** Returns the revisions of `key` that the node has kept, newest first. */
   history(key: string, options?: CallOptions): Promise<Revision[]>;
 
-  /** Returns the keys under `prefix` and their values. It is not a snapshot. */
+  /**
+   * Returns the keys under `prefix` and their values. The result is not a snapshot: keys can change
+   * while they are being listed.
+   */
   list(prefix: string, options?: CallOptions): Promise<Map<string, any>>;
 
-  /** Runs a transaction. It never runs twice. */
+  /**
+   * Runs a transaction. The transaction never runs twice, even if the client retries the request.
+   */
   txn(lists: Txn, options?: CallOptions): Promise<Outcome>;
 
   /**
@@ -215,7 +239,7 @@ export class Client {
   /**
    * Returns a complete copy of `prefix` and the keys under it, which stays current until you close
    * it or the signal aborts. Calls `onChange(mirror)` once the copy is complete, and after each
-   * change. The copy never shows a part of a transaction that its node has committed.
+   * change. A transaction that was committed on the mirror's node appears in the copy all at once.
    */
   mirror(
     prefix: string,
@@ -225,13 +249,13 @@ export class Client {
 
   /**
    * Waits for the lock `key`, and holds it while `work` runs. The wait continues through outages.
-   * The call ends with `lock_lost` if the lock was lost.
+   * The call rejects with `lock_lost` if the lock was lost.
    */
   lock<T>(key: string, work: (lease: Lease) => T | Promise<T>, options?: LockOptions): Promise<T>;
 
   /**
-   * Whether the node that serves this client's local keys is connected to another member or, if it
-   * is a site, to a hub. This is false if no node answers.
+   * Whether the node that serves this client's local keys is connected to another member (or to a
+   * hub, if the node is a site). This is false if no node answers.
    */
   isConnected(options?: CallOptions): Promise<boolean>;
 }

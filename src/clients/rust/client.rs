@@ -23,10 +23,11 @@ use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Vers
 use crate::watch::Watch;
 use kvs_core::model::{Key, Prefix, duration};
 
-/// Uses the first node of its list that works. Clones share their connections.
+/// Uses the first working node in its list. Clones share their connections.
 ///
-/// Anything that several processes count or claim belongs under `strong/`. Other keys are *local*:
-/// each node decides their swaps alone, so two nodes can both accept a swap of the same version.
+/// Keep counters, locks and unique names that several processes share under `strong/`. Other keys
+/// are *local*: each node decides their swaps alone, so two nodes can both accept a swap of the
+/// same version.
 ///
 /// A write may have taken effect if it fails with [`Error::OutcomeUnknown`], or if you drop its
 /// future.
@@ -37,7 +38,7 @@ pub struct Client {
 
 #[expect(clippy::missing_errors_doc, reason = "all calls can fail in the same ways")]
 impl Client {
-    /// Does not connect yet.
+    /// Creates a client, without connecting to a node yet.
     pub fn new(options: &Options) -> Result<Self> {
         Ok(Self { nodes: Arc::new(Nodes::new(options)?) })
     }
@@ -61,7 +62,7 @@ impl Client {
     }
 
     /// Stores a value, which expires after `ttl` if that is given. Returns the new version, or
-    /// `None` if the first response was lost.
+    /// `None` if the write succeeded but its first response was lost.
     pub async fn put(
         &self,
         key: &str,
@@ -125,8 +126,8 @@ impl Client {
         }
     }
 
-    /// Lets `key` expire `ttl` from now, or never. This gives the key a new version. Returns
-    /// whether the key exists.
+    /// Makes `key` expire `ttl` from now, or removes its expiry if `ttl` is `None`. This gives the
+    /// key a new version. Returns whether the key exists.
     pub async fn touch(&self, key: &str, ttl: Option<Duration>) -> Result<bool> {
         let key = parse_key(key)?;
         let ttl = ttl.map_or_else(|| "none".to_owned(), duration::format);
@@ -146,7 +147,8 @@ impl Client {
         }
     }
 
-    /// Returns the keys under `prefix` and their values. It is not a snapshot.
+    /// Returns the keys under `prefix` and their values. The result is not a snapshot: keys can
+    /// change while they are being listed.
     pub async fn list(&self, prefix: &str) -> Result<BTreeMap<String, Value>> {
         let prefix = parse_prefix(prefix)?;
         let path = prefix_path("scan", &prefix) + "?values=true&exact=true&limit=1000&after=";
@@ -164,7 +166,8 @@ impl Client {
         Ok(values)
     }
 
-    /// Runs a transaction. It never runs twice.
+    /// Runs a transaction. The transaction never runs twice, even if the client retries the
+    /// request.
     pub async fn txn(&self, txn: &Txn) -> Result<Outcome> {
         txn.run(&self.nodes).await
     }
@@ -184,22 +187,24 @@ impl Client {
     /// Waits for the lock `key`, which must be under `strong/`. If this process dies, the lock is
     /// free after `ttl`, which must be at least a second.
     ///
-    /// The wait continues through outages. Drop the future to cancel it: if its last attempt still
-    /// wins, a task releases the lock again.
+    /// The wait continues through outages. Drop the future to cancel the wait. If a request that is
+    /// already in flight still takes the lock, a task releases the lock again.
     pub async fn lock(&self, key: &str, ttl: Duration) -> Result<Lock> {
         self.try_lock(key, ttl, Duration::MAX).await
     }
 
-    /// Like [`Self::lock`], but fails with [`Error::LockTimeout`] after `timeout`. With a timeout of
-    /// zero, it asks once, and fails like any other call if there is no majority.
+    /// Like [`Self::lock`], but fails with [`Error::LockTimeout`] after `timeout`. With a timeout
+    /// of zero, the client tries to take the lock once, and fails like any other call if no
+    /// majority of the voters is available.
     pub async fn try_lock(&self, key: &str, ttl: Duration, timeout: Duration) -> Result<Lock> {
         Lock::acquire(self.nodes.clone(), parse_key(key)?, ttl, timeout, pending())
             .await?
             .ok_or_else(|| Error::LockTimeout(key.to_owned()))
     }
 
-    /// Like [`Self::lock`], but returns `None` if `cancel` completes first. Use this to stop waiting
-    /// when the program exits, because it gives the last attempt two seconds to be undone.
+    /// Like [`Self::lock`], but returns `None` if `cancel` completes first. Use this to stop
+    /// waiting when the program exits. A request in flight may still take the lock, so this call
+    /// waits up to two seconds for that request to finish and for the lock to be released.
     pub async fn lock_or_cancel(
         &self,
         key: &str,
@@ -209,8 +214,8 @@ impl Client {
         Lock::acquire(self.nodes.clone(), parse_key(key)?, ttl, Duration::MAX, cancel).await
     }
 
-    /// Whether the node that serves this client's local keys is connected to another member or, if
-    /// it is a site, to a hub. This is false if no node answers.
+    /// Whether the node that serves this client's local keys is connected to another member (or to
+    /// a hub, if the node is a site). This is false if no node answers.
     pub async fn is_connected(&self) -> Result<bool> {
         self.nodes.is_connected(self.nodes.starting_at(self.nodes.local())).await
     }

@@ -9,8 +9,8 @@ use crate::api::code::Code;
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// A write of a [`Client`](crate::Client) that fails has had no effect, except with
-/// [`Self::OutcomeUnknown`].
+/// Why a call has failed. A failed write of a [`Client`](crate::Client) has had no effect, unless
+/// the error is [`Self::OutcomeUnknown`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant explains its fields")]
@@ -21,7 +21,7 @@ pub enum Error {
     /// A node has rejected the request.
     #[error("{0}")]
     Rejected(Box<Rejection>),
-    /// The write may or may not have taken effect. This has the last attempt's error.
+    /// The write may or may not have taken effect. Contains the last attempt's error.
     #[error("outcome_unknown: the write may have taken effect ({0})")]
     OutcomeUnknown(Box<Self>),
     /// No response arrived. If `connected` is true, the node may have got the request.

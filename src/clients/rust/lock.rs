@@ -1,7 +1,8 @@
-//! A lock is a strong key with a lifetime, which its holder keeps renewing.
+//! A lock is a strong key with a TTL, which its holder keeps renewing.
 //!
-//! A request for the lock can still win after its caller has given up. So a task makes the requests,
-//! sees the last one through, and releases a lock that nobody is waiting for.
+//! A request for the lock can still succeed after its caller has given up. So a task makes the
+//! requests, waits for the result of the last request, and releases the lock if the caller no
+//! longer wants it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,8 +30,8 @@ const WAIT_MAX: Duration = Duration::from_secs(1);
 /// How long a caller that gives up still waits for the last request.
 const GRACE: Duration = Duration::from_secs(2);
 
-/// A lock that a task renews. If it is dropped, a task releases it. Call [`Self::release`] before the
-/// program exits, or the lock may stay taken until it expires.
+/// A held lock, which a background task renews. Dropping the lock releases it in the background.
+/// Call [`Self::release`] before the program exits, or the lock may stay taken until it expires.
 #[must_use]
 pub struct Lock {
     lease: Arc<Lease>,
@@ -92,7 +93,8 @@ impl Lock {
         self.token.micros()
     }
 
-    /// Turns false while a third of the lease is left, so that there is time to stop.
+    /// Whether the lock is still held. If the lock cannot be renewed, this turns false while a
+    /// third of the lease is left, so that your work has time to stop.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.held_until.has_changed().is_ok() && Instant::now() < *self.held_until.borrow()
@@ -104,10 +106,10 @@ impl Lock {
         while held_until.changed().await.is_ok() {}
     }
 
-    /// Frees the lock. If no node answers, it expires instead.
+    /// Releases the lock. If no node answers, the lock expires after its TTL instead.
     ///
     /// # Errors
-    /// [`Error::LockLost`] if it was not held until now.
+    /// [`Error::LockLost`] if the lock was lost before this call.
     pub async fn release(mut self) -> Result<()> {
         let was_held = self.is_held();
         self.task.abort();

@@ -15,9 +15,11 @@ use kvs_core::model::Prefix;
 
 type Values = Arc<BTreeMap<String, Value>>;
 
-/// A copy of some keys. It never shows a part of a transaction that its node has committed, and
-/// keeps its last values while no node answers. JSON values lack any space around them. Dropping it
-/// ends its task.
+/// An in-memory copy of a prefix, which a background task keeps current until you drop the mirror.
+///
+/// A transaction that was committed on the mirror's node appears in the copy all at once. While no
+/// node answers, the mirror keeps its last values. JSON values come without leading or trailing
+/// whitespace.
 pub struct Mirror {
     nodes: Arc<Nodes>,
     /// The node that the copy comes from.
@@ -41,8 +43,8 @@ impl Mirror {
     /// Returns all keys and values as they are now. The keys include the prefix.
     ///
     /// # Errors
-    /// Fails after a permanent error, such as an expired token. With a token file, the mirror waits
-    /// for a new token instead.
+    /// Fails after a permanent error, such as an expired token. If the token comes from a file, the
+    /// mirror waits for a new token instead.
     pub fn all(&self) -> Result<Arc<BTreeMap<String, Value>>> {
         self.values.has_changed().map_err(|_| stopped())?;
         Ok(self.values.borrow().clone())

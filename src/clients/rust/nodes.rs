@@ -1,8 +1,9 @@
 //! Chooses the node for each call.
 //!
 //! Swaps of a local key are only atomic on one node, so all processes should use the same one: the
-//! first node of the list that works. A client leaves a node when that node fails a call. From then
-//! on it probes the earlier nodes in the background, and returns to the first that has recovered.
+//! first node of the list that works. When a call fails on that node, the client fails over to the
+//! next node. It then probes the earlier nodes in the background, and returns to the first that has
+//! recovered.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};

@@ -13,7 +13,7 @@ use crate::transport::DEFAULT_URL;
 /// The settings of a [`Client`](crate::Client).
 #[derive(Clone)]
 pub struct Options {
-    /// The nodes, separated by commas. The default is `http://127.0.0.1:8080`.
+    /// The URLs of the nodes, separated by commas. The default is `http://127.0.0.1:8080`.
     pub url: Option<String>,
     /// A PEM file with the CAs to trust. The default is the system's trust store.
     pub ca: Option<PathBuf>,
@@ -22,9 +22,10 @@ pub struct Options {
     /// A file with the token, if `token` is not set. It is read again for each request.
     pub token_file: Option<PathBuf>,
     /// How long a node may be silent before it counts as failed. The default is 7 s, because a node
-    /// can take 5 s to find that it has no majority. An upload gets another second for every 10 kB.
+    /// can take 5 s to find that it cannot reach a majority of the voters. An upload gets another
+    /// second for every 10 kB.
     pub timeout: Duration,
-    /// For how long a call starts new attempts. The default is 20 s, and zero allows one attempt.
+    /// How long a call keeps retrying. The default is 20 s, and zero allows one attempt.
     pub retry_for: Duration,
 }
 

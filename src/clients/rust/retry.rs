@@ -1,5 +1,6 @@
-//! Decides where a request may be repeated, and what the client knows in the end. The clients in the
-//! other languages follow the same rules, which `tests/models/retries` checks.
+//! Decides on which nodes a request may be retried, and whether a failed write may have taken
+//! effect. The clients in the other languages follow the same rules, which `tests/models/retries`
+//! checks.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -95,10 +95,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Does not connect yet. For HTTPS, it trusts the CAs in `roots`, or else the system's.
+    /// Creates an endpoint, without connecting yet. For HTTPS, it trusts the CAs in `roots`, or
+    /// else the system's.
     ///
     /// # Errors
-    /// [`Error::Invalid`] if the URL or a certificate is.
+    /// [`Error::Invalid`] if the URL or a certificate is invalid.
     pub fn new(url: &str, roots: Option<&[CertificateDer<'static>]>) -> Result<Self> {
         Self::connecting_within(CONNECT_TIMEOUT, url, roots)
     }

@@ -18,7 +18,7 @@ use kvs_core::model::{ContentType, Key, Timestamp};
 /// A part of a request's body.
 pub(crate) type Fields = BTreeMap<&'static str, Json>;
 
-/// A value. A string converts to one as text, and a `Vec<u8>` as plain bytes.
+/// A value and its content type. A string converts to a text value, and a `Vec<u8>` to plain bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     /// Its bytes.
@@ -215,9 +215,10 @@ impl From<Timestamp> for Expected {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Swap {
-    /// The key was as expected. This has the new version, or `None` if the first response was lost.
+    /// The key was as expected. Contains the new version, or `None` if the write succeeded but its
+    /// first response was lost.
     Won(Option<Version>),
-    /// Nothing was written. This has the key's state, or `None` if it does not exist.
+    /// Nothing was written. Contains the key's current state, or `None` if the key does not exist.
     Lost(Option<Current>),
 }
 

@@ -28,8 +28,8 @@ pub enum Change {
     Delete { key: String },
     /// A key's TTL has run out.
     Expire { key: String },
-    /// Changes may have been missed, for example because the watch has moved to another node. Read
-    /// the keys again.
+    /// Changes may have been missed, for example because the watch has failed over to another node.
+    /// Read the keys again.
     Reset,
 }
 
@@ -74,8 +74,8 @@ impl Watch {
     /// Waits for the next change, even while no node answers. Cancelling this loses no change.
     ///
     /// # Errors
-    /// Fails after a permanent error, such as an expired token. With a token file, the watch waits
-    /// for a new token instead.
+    /// Fails after a permanent error, such as an expired token. If the token comes from a file, the
+    /// watch waits for a new token instead.
     pub async fn next(&mut self) -> Result<Change> {
         loop {
             if let Message::Change(change) = self.next_message().await? {

@@ -1,6 +1,6 @@
 //! Runs the membership protocol over a UDP socket.
 //!
-//! Only datagrams sealed with the cluster's key reach the protocol. All others are counted and
+//! Only datagrams sealed with the gossip key reach the protocol. All others are counted and
 //! dropped. Network errors never stop the task.
 
 mod seeds;

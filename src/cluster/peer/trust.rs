@@ -1,7 +1,8 @@
 //! Ends a connection when its certificate is no longer trusted.
 //!
-//! TLS checks a certificate only once, and a connection can last for months. Without this, a
-//! stolen key would outlive both its certificate and the CA that signed it.
+//! TLS checks a certificate only once, and a connection can last for months. Without this module,
+//! somebody with a stolen private key could stay connected after the certificate had expired or its
+//! CA had been replaced.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,11 +1,12 @@
 //! Brings a voter up to date with a [large](kvs_core::proto::quorum::Proposal::is_large) state.
 //!
-//! A small state travels with the request that needs it. A large one could take longer than that
-//! request lasts, and would hold up the requests for all other registers. So the voter that is behind
-//! fetches what it lacks in the background, on a stream that yields to the others.
+//! A small state travels with the request that needs it. Sending a large state that way could
+//! outlast the request, and would hold up the requests for all other registers. So the voter that
+//! is behind fetches what it lacks in the background, on a stream with a lower priority.
 //!
-//! The fetched state is *staged* in memory, and is not a vote. It only supplies the base for changes
-//! that name its ballot, so it stays useful whatever the voter has promised in the meantime.
+//! The fetched state is *staged* in memory, and is not a vote. A proposal carries only changes, and
+//! names the ballot of the state that they apply to. The staged state serves only as that base, so
+//! it stays useful whatever the voter has promised in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

@@ -1,9 +1,9 @@
 //! Carries requests to the voters, and answers those of other nodes.
 //!
 //! Each end of a connection opens one stream, and has one frame of requests in flight on it.
-//! Requests that come up meanwhile share the next frame, and so one sync of the voter's disk. The
-//! stream also spreads the configuration and each node's fitness. Otherwise it is silent while no
-//! strong key is in use.
+//! Requests that come up meanwhile share the next frame, and therefore share one sync of the
+//! voter's disk. The stream also spreads the configuration and each node's fitness. Otherwise it is
+//! silent while no strong key is in use.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;

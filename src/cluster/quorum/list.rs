@@ -1,12 +1,17 @@
 //! Lists of strong keys.
 //!
-//! A replica only has chosen writes, and every chosen write has been accepted by one voter of any
-//! majority. So a list asks a majority how many writes they have accepted in each register, much as
-//! Raft's ReadIndex does. It then uses this node's replica wherever that has seen as many writes,
-//! and reads the other registers from the quorum.
+//! Reading every register from the quorum would make lists slow, so a list uses this node's replica
+//! where it can, much as Raft's ReadIndex does:
 //!
-//! If that is not possible, the list asks which registers have keys under the prefix, and reads all
-//! of those.
+//! 1. The node asks a majority of the voters how many writes they have accepted in each register.
+//! 2. If the replica has seen as many writes in a register, the node reads it from the replica.
+//! 3. The node reads the other registers from the quorum.
+//!
+//! This is safe because a replica has only chosen writes, and every majority includes a voter that
+//! has accepted a given chosen write.
+//!
+//! If the replica cannot be used in this way, the list asks which registers have keys under the
+//! prefix, and reads all of those registers from the quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Runs one round at a time for each register. Requests that arrive meanwhile form the next one, so
-//! a busy key costs one round for many writes.
+//! Runs one round at a time for each register. Requests that arrive meanwhile form the next round,
+//! so a busy key costs one round for many writes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,7 +1,9 @@
-//! Has a voter decide the requests of a node that cannot, such as one that does not vote.
+//! Relays requests to a voter when this node cannot decide them, for example because it does not
+//! vote.
 //!
-//! A write is only ever accepted by one voter, so its reply must not get lost. A voter therefore
-//! keeps the reply for a caller whose connection is replaced, and drains its callers before it stops.
+//! Once a voter has accepted a relayed write, the write cannot be sent to another voter, because it
+//! could run twice. The reply must therefore not get lost. The voter keeps the reply in case the
+//! caller reconnects, and waits for its callers to get their replies before it stops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

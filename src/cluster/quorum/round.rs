@@ -1,9 +1,9 @@
 //! Takes one register's batches to a decision. The [`Proposer`] chooses each step, and a round
 //! carries it out.
 //!
-//! An *attempt* applies the batches to the newest state and has a majority accept the result. One
-//! that fails may still have reached a voter, and so may a forwarded copy. The register's dedup
-//! entries make sure that a batch takes effect only once.
+//! An *attempt* applies the batches to the newest state and has a majority accept the result. A
+//! failed attempt may still have reached a voter. So may a copy of a batch that was forwarded to
+//! another proposer. The register's dedup entries make sure that a batch takes effect only once.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Reads the recorded messages of all releases. It is here because only the RPC messages are
+//! Reads the recorded messages of all releases. This test is here because only the RPC messages are
 //! private.
 
 use std::fs;

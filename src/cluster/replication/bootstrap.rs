@@ -1,13 +1,16 @@
 //! Decides when a node in its initial sync may start serving.
 //!
-//! Normally, one complete session with a serving member ends the wait. This module handles the case
-//! where no member is serving yet. Once all members have the same records, the oldest starts
-//! serving and the others sync from it. A seed that does not answer may have data, so every seed
-//! has to. The node starts immediately if each is known to be an empty member, and otherwise leaves
+//! Normally, one complete sync session with a serving member ends the wait. This module handles the
+//! case where no member is serving yet.
+//!
+//! Once all members have the same records, the oldest member starts serving and the others sync
+//! from it. A seed that does not answer may have data, so the node waits for every seed to answer.
+//! If each seed is known to be an empty member, the node starts immediately. Otherwise it waits
 //! `sync.bootstrap_wait` for further members to show up.
 //!
 //! Once a node knows that the cluster has data, any member may be the one that has all of it. The
-//! node then waits for as long as one is away or unreachable, unless `sync.serve_alone` is set.
+//! node then waits for as long as any member is away or unreachable, unless `sync.serve_alone` is
+//! set.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,4 +1,5 @@
-//! This node's connections, and whose turn it is to move records.
+//! This node's connections, and the rule by which their sync sessions take turns to transfer
+//! records.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

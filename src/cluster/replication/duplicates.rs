@@ -1,7 +1,8 @@
 //! Keeps a second process with a member's name out of the cluster.
 //!
-//! A copy of a voter's directory has the voter's id, and would vote for it without knowing its
-//! promises. So the process that is connected keeps its name for as long as it answers.
+//! A process that runs on a copy of a voter's data directory has the voter's id, and would vote
+//! without knowing what the voter has promised. So if two processes have the same name, the process
+//! that is already connected keeps the name for as long as it answers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Tracks the oldest pushed write that a peer has not confirmed.
 //!
 //! Peers acknowledge push frames in order. Rejected or lost writes stay unconfirmed until the next
-//! session.
+//! sync session.
 
 use std::collections::VecDeque;
 use std::time::Instant;

@@ -2,8 +2,9 @@
 //!
 //! The departure is not persisted, so a node rejoins if it is started again.
 //!
-//! A node first marks itself as leaving, and only then asks whether those that it counts on are
-//! staying. Of two that leave at once, at least one therefore learns of the other.
+//! Two nodes that leave at the same time must not each rely on the other to keep their writes. So a
+//! node first marks itself as leaving, and only then asks whether the peers that it relies on are
+//! staying. At least one of the two nodes therefore learns that the other is leaving.
 
 use std::time::Duration;
 

@@ -5,8 +5,8 @@
 //! peers go through the store's writer like any other write. Pushes are not passed on, so two
 //! members that cannot reach each other converge through their sessions with a third.
 //!
-//! Start with `pacer`, which decides when a connection has a session and how much it sends. The
-//! tasks in `link`, `push`, `schedule` and `session` report to it and do the I/O.
+//! Start with `pacer`, which decides when a connection has a sync session and how much it sends.
+//! The tasks in `link`, `push`, `schedule` and `session` report to it and do the I/O.
 
 mod bootstrap;
 mod connection;

@@ -1,9 +1,9 @@
 //! The memory for large values in transit.
 //!
 //! When a transfer is interrupted, the partial value is kept, so that it can be resumed from
-//! whichever peer has the same value. If there is no room for all of them, the longest stay, so
-//! that one value after another finishes even when many peers take brief turns. A value that
-//! several peers fetch at once is held only once.
+//! whichever peer has the same value. If there is no room for all partial values, the longest are
+//! kept. Transfers therefore finish one after another, even when many peers each connect only
+//! briefly. A value that several peers fetch at once is held only once.
 
 use std::cmp::Reverse;
 use std::sync::{Arc, Weak};

@@ -1,8 +1,8 @@
 //! Both ends of a push stream, which carries new writes, summaries and heartbeats.
 //!
 //! The feed serves as the send queue for this node's own writes. Only a small window of them is in
-//! flight on a slow link. A peer that falls behind misses pushes and gets a session instead, so the
-//! next write reaches it at once.
+//! flight on a slow link. A peer that falls behind misses pushes and gets a sync session instead,
+//! so the next write reaches it at once.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;

@@ -1,8 +1,8 @@
 //! Starts the anti-entropy sessions with one peer when its pacer says that they are due.
 //!
-//! A session runs after each connect, after a missed push, and on request. One that the peer starts
-//! serves just as well. A failed session needs no cleanup, because the next one finds whatever
-//! still differs.
+//! A sync session runs after each connect, after a missed push, and on request. A session that the
+//! peer starts serves just as well. A failed session needs no cleanup, because the next one finds
+//! whatever still differs.
 
 use std::convert::Infallible;
 use std::sync::Arc;

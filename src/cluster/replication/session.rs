@@ -1,8 +1,9 @@
 //! Runs either side of an anti-entropy session over a stream.
 //!
 //! The two sides compare clocks, exchange contexts, and then reconcile their records. Each side
-//! unites the contexts only if the session was complete. The initiator reads at most one message
-//! ahead of what is durable, and the responder never reads ahead.
+//! merges the peer's context (the writes that the peer has seen) into its own only if the session
+//! was complete. The initiator reads at most one message ahead of what is durable, and the
+//! responder never reads ahead.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,9 +1,9 @@
-//! Moves the records of an open session, in the same way for both sides.
+//! Moves the records of an open sync session, in the same way for both sides.
 //!
 //! A message with many records is sent in parts, and on a slow link the parts are merged as they
 //! arrive. For a large value, only the header is sent at first. The value is fetched in chunks
-//! after the small records. So a brief contact makes progress, even if it never sees a session
-//! through.
+//! after the small records. A brief connection therefore makes progress, even if it ends before the
+//! session is complete.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;

@@ -1,7 +1,8 @@
-//! The operators who are waiting for the result of a session.
+//! The operators who are waiting for the result of a sync session.
 //!
-//! Unlike a plain request for a session, an *order* gets an answer. It also belongs to a peer and
-//! not to a connection, so it can wait for a dial.
+//! An operator's request for a sync session is called an *order*. Unlike other requests for a
+//! session, an order is answered with the result. It belongs to a peer and not to a connection, so
+//! it can wait while the peer is being dialed.
 
 use std::collections::BTreeMap;
 

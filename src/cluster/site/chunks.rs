@@ -1,4 +1,5 @@
-//! Large values, which travel in chunks so that a cut loses none that have arrived.
+//! Transfers large values in chunks, so that the chunks that have arrived survive a lost
+//! connection.
 
 use bytes::Bytes;
 

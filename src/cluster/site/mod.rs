@@ -1,9 +1,9 @@
 //! Both ends of the connection between a site and its hub.
 //!
 //! `uplink` runs on the site. It dials, and drives everything but the hub's pushes. `hub` runs on
-//! every member. It answers each request by itself and keeps no state for a session, so a site can
-//! neither confuse it nor make it wait. What is merged is decided in `store/sites`, and the messages
-//! are in [`proto::site`](kvs_core::proto::site).
+//! every member. The hub answers each request independently and keeps no state for a sync session,
+//! so a site can neither confuse it nor make it wait. What is merged is decided in `store/sites`,
+//! and the messages are in [`proto::site`](kvs_core::proto::site).
 //!
 //! Streams have no timeouts. A site has only a few, and a connection ends when it falls silent.
 

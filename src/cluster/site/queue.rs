@@ -1,4 +1,4 @@
-//! A queue of keys whose current records have to travel.
+//! A queue of keys whose current records have to be transferred.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -1,7 +1,7 @@
 //! Tracks which earlier writes a write descends from.
 //!
-//! An ancestry is a bounded version vector. It lists dots and not timestamps, because a timestamp
-//! can go back when a clock is corrected or a disk is restored.
+//! An ancestry is a bounded version vector. It lists dots (write ids) and not timestamps, because a
+//! timestamp can go back when a clock is corrected or a disk is restored.
 
 use serde::{Deserialize, Deserializer, Serialize};
 

@@ -1,4 +1,5 @@
-//! Sites: nodes that are not trusted, and that hold only the keys of their scope.
+//! Sites: nodes that are not trusted, and that hold only the keys in their *site scope*, the
+//! prefixes that they may read or write.
 
 use std::fmt;
 use std::net::{Ipv6Addr, SocketAddr};

@@ -5,7 +5,7 @@
 //!
 //! - [`merkle`] and [`element`]: the Merkle tree used to compare two stores.
 //! - [`sketch`]: compact summaries for finding the difference between large sets.
-//! - [`reconcile`]: sessions that exchange differing records.
+//! - [`reconcile`]: sync sessions that exchange differing records.
 //! - [`wire`]: the messages between peers.
 //! - [`release`]: which protocol two nodes use.
 //! - [`site`]: the join string, and the messages between a site and its hub.

@@ -1,8 +1,8 @@
 //! The join string, and the messages between a site and its hub.
 //!
-//! The site opens every stream. On the first, it sends its [`Release`] and a [`Hello`], and the hub
-//! sends [`HubMessage`], which the site answers with a [`SiteMessage`]. On the others, the site sends
-//! [`SiteRequest`]s, and the hub answers each in order.
+//! The site opens every stream. On the first stream, it sends its [`Release`] and a [`Hello`], and
+//! the hub sends [`HubMessage`], which the site answers with a [`SiteMessage`]. On the other
+//! streams, the site sends [`SiteRequest`]s, and the hub answers each in order.
 
 use std::fmt;
 

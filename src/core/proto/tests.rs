@@ -1,4 +1,4 @@
-//! Pins the formats of this crate. Gossip has its own in `membership`.
+//! Pins the formats of this crate. The formats of gossip are pinned in `membership`.
 
 use kvs_schema::Schema;
 

@@ -24,7 +24,8 @@ const INVALID_WARNING_INTERVAL: Duration = Duration::from_secs(3600);
 /// The certificate files of one listener.
 #[derive(Clone, Debug)]
 pub struct ListenerFiles {
-    /// `http` or `peer`. Appears as `door` in metrics, logs and the API.
+    /// The listener that uses the certificate: `http` for clients, or `peer` for other nodes.
+    /// Appears as `door` in metrics, logs and the API.
     pub door: &'static str,
     /// The certificate chain.
     pub cert: PathBuf,

@@ -1,4 +1,5 @@
-//! Carries a site's request to its hub, and the response back. `forward` decides which ones.
+//! Carries a site's request to its hub, and the response back. `forward` decides which requests are
+//! relayed.
 //!
 //! Each request has a stream of its own:
 //!

@@ -94,6 +94,10 @@ impl NodeError {
 /// Runs a node until it receives SIGTERM or SIGINT, leaves the cluster, or fails. With `join`, it is
 /// a site, and clustering must be off in `config`.
 ///
+/// kvs is a server, and a node cannot be embedded in another program. This function is only for
+/// `kvs serve`: it handles the process's signals, changes its limit on open files and writes to its
+/// standard output.
+///
 /// After a failure or a second signal, the database may still be open when this returns. Shutting
 /// down the runtime then closes it.
 ///

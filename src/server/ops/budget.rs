@@ -1,4 +1,4 @@
-//! Limits on what requests use at one time: bytes of memory, or places to wait.
+//! Limits on what requests use at one time: bytes of memory, or slots for waiting requests.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -1,8 +1,8 @@
 //! Deleting the keys under a prefix, for both APIs.
 //!
-//! One rule covers strong keys: a prefix that is not itself under `strong/` leaves them alone. A
-//! prefix that is cannot be deleted by this node's writer, so it is refused here. Consul's API
-//! deletes such keys one at a time instead, through the quorum.
+//! Deleting a prefix outside `strong/`, such as the empty prefix, never deletes strong keys. A
+//! prefix under `strong/` is refused here, because this node's writer cannot delete strong keys.
+//! Consul's API deletes such keys one at a time instead, through the quorum.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The limits on the requests that a hub runs for its sites. Reaching one affects that site alone.
+//! The limits on the requests that a hub runs for its sites. A site that reaches a limit does not
+//! affect other sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;

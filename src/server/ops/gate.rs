@@ -1,4 +1,4 @@
-//! Where a request gets its [`Caller`], or is turned away.
+//! Identifies the [`Caller`] of a request, or rejects the request.
 
 use std::net::IpAddr;
 use std::sync::Arc;

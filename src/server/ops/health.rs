@@ -1,7 +1,8 @@
-//! A site's look at itself: its disk and its followers. The hub adds what it can see from outside.
+//! A site's checks of its own disk and followers. The hub adds the problems that it can see from
+//! outside.
 //!
-//! A follower is expected wherever one has left a report. Its heartbeats stay in memory, so they
-//! cost the link and the disk nothing.
+//! The site expects a running follower for each prefix that has a follower's status. The followers'
+//! heartbeats stay in memory, so they use neither the link nor the disk.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

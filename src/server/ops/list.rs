@@ -169,7 +169,7 @@ impl<'a> Lists<'a> {
                     values.filter(|value| json::check(value).is_ok()).collect()
                 })
             };
-            Ok(self.ops.memory.compute(bytes, select).await)
+            Ok(memory::compute(bytes, select).await)
         };
         self.read_range(prefix, false, conditions, read).await
     }

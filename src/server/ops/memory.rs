@@ -10,9 +10,9 @@ use bytes::Bytes;
 use tokio::time::timeout;
 
 use super::budget::{Budget, PERMIT_WAIT, Permit, Shares};
-use super::commit::StoreReader;
 use super::error::Error;
 use kvs_core::model::{Header, with_guard};
+use kvs_runtime::blocking;
 use kvs_runtime::config::LimitsConfig;
 use kvs_store::{CURRENT_BYTES_MAX, Entry, StorageError};
 
@@ -57,8 +57,6 @@ const TRIAL_BYTES: [usize; 2] = [16 << 10, 1 << 20];
 
 /// The memory that all requests share.
 pub(crate) struct RequestMemory {
-    /// Runs the work on large content.
-    store: StoreReader,
     bodies: BodyMemory,
     /// A request that already has memory for its body could deadlock if it waited for more of it.
     parsing: Budget,
@@ -67,11 +65,10 @@ pub(crate) struct RequestMemory {
 }
 
 impl RequestMemory {
-    pub(super) fn new(store: StoreReader, limits: &LimitsConfig) -> Self {
+    pub(super) fn new(limits: &LimitsConfig) -> Self {
         let json_bytes_max = json_body_bytes(limits.body_bytes_max, LISTS_MAX, limits);
         let body_bytes_max = limits.value_bytes_max.max(json_bytes_max);
         Self {
-            store,
             bodies: BodyMemory::new(limits.body_memory_bytes_max, body_bytes_max),
             parsing: Budget::new(PARSED_AT_ONCE * PARSING_FACTOR * limits.body_bytes_max),
             responses: ResponseMemory::new(limits.answer_memory_bytes_max),
@@ -93,28 +90,17 @@ impl RequestMemory {
             return parse();
         }
         let _permit = self.parsing.take(PARSING_FACTOR * bytes).await?;
-        self.compute(bytes, parse).await
+        compute(bytes, parse).await
     }
+}
 
-    /// Serializes what an operation has read. The text keeps as much of the reserved memory as it
-    /// needs until its last clone is dropped.
-    pub(crate) async fn render<T: Send + 'static>(
-        &self,
-        read: Reserved<T>,
-        render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error> + Send + 'static,
-    ) -> Result<Bytes, Error> {
-        self.compute(read.text_bytes, move || read.render(render)).await
-    }
-
-    /// Runs `work` inline if `bytes` is small, or else on a blocking thread so that it does not
-    /// stall other requests.
-    pub(crate) async fn compute<T: Send + 'static>(
-        &self,
-        bytes: usize,
-        work: impl FnOnce() -> T + Send + 'static,
-    ) -> T {
-        if bytes < LARGE_BYTES_MIN { work() } else { self.store.blocking(|_| work()).await }
-    }
+/// Runs `work` inline if `bytes` is small, or else on a blocking thread so that it does not stall
+/// other requests.
+pub(crate) async fn compute<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if bytes < LARGE_BYTES_MIN { work() } else { blocking::run(work).await }
 }
 
 /// Estimates the memory for a JSON body of `size` bytes that has up to `lists` lists.
@@ -151,7 +137,19 @@ impl<T> Reserved<T> {
         Reserved::new(convert(self.value), self.text_bytes, self.permit)
     }
 
-    fn render(
+    /// Serializes the value, on a blocking thread if it is large. The text keeps as much of the
+    /// reserved memory as it needs until its last clone is dropped.
+    pub(crate) async fn render(
+        self,
+        render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error> + Send + 'static,
+    ) -> Result<Bytes, Error>
+    where
+        T: Send + 'static,
+    {
+        compute(self.text_bytes, move || self.render_inline(render)).await
+    }
+
+    fn render_inline(
         self,
         render: impl FnOnce(&T, &mut Vec<u8>) -> Result<(), Error>,
     ) -> Result<Bytes, Error> {

@@ -12,7 +12,7 @@
 //! Everything else has a handle of its own, which builds on an `Ops`:
 //! - `Gate` turns a token into a `Caller`.
 //! - `Lists` reads prefixes, and `LostWrites` the writes that were superseded.
-//! - `RolloutReader` compares a prefix with its manifest and the sites' reports.
+//! - `RolloutReader` compares a prefix with its manifest and the followers' statuses.
 //! - `NodeStatus` describes the node, `Admin` changes it, and `Backups` copies it.
 //! - [`Consul`] has the operations of Consul's API.
 //!
@@ -71,7 +71,7 @@ pub use handles::{BackupState, Handles, LeaveRequest};
 pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
 pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
 use memory::RequestMemory;
-pub(crate) use memory::{BodyPermit, Reserved, json_body_bytes};
+pub(crate) use memory::{BodyPermit, Reserved, compute, json_body_bytes};
 pub(crate) use read::{Read, ReadConditions, ReadOutcome, ResponseContent};
 pub(crate) use rollout::RolloutReader;
 pub(crate) use seen::Seen;
@@ -140,7 +140,7 @@ impl Ops {
                 clock,
                 node.site.is_some(),
             ),
-            memory: RequestMemory::new(store.clone(), &config.limits),
+            memory: RequestMemory::new(&config.limits),
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),
             turns: Turns::new(clock.clone()),

@@ -1,5 +1,6 @@
-//! Compares a prefix with its manifest, and with the sites' reports. It only reads ordinary keys,
-//! which anyone with the right scope may have filled with anything.
+//! Compares a prefix with its manifest, and with the status of each site's follower. It only reads
+//! ordinary keys, whose values cannot be trusted: any client with write permission may have written
+//! them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! Reading your own writes on any node.
 //!
-//! Each write returns a token with its dots. A request that sends the token waits until those are
-//! in this node's context, so that it finds the write or a later one.
+//! Each write returns a `Kvs-Seen` token with its dots (write ids). A request that sends the token
+//! waits until this node has seen those dots, so the request finds that write or a later one.
 
 use std::fmt;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 //! The status of the node and its cluster: members, health and metrics.
 //!
-//! These use the latest reports from gossip and replication and never contact another node.
+//! These use the latest information from gossip and replication and never contact another node.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

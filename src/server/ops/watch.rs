@@ -3,8 +3,9 @@
 //! A mirror first lists the current values. The list is not a snapshot, so it then replays the
 //! changes since the list began, and only then is ready. Otherwise values would go back in time.
 //!
-//! It is ready again after each later change, once it has reached what was then the end of the feed.
-//! The feed grows by whole commits, so `ready` never falls inside a transaction.
+//! After each later change, the mirror notes where the feed ends, and sends `ready` again when it
+//! reaches that position. The feed grows by whole commits, so `ready` never falls inside a
+//! transaction.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -225,7 +226,7 @@ impl Watch {
         values: Reserved<Vec<(Key, Entry)>>,
     ) -> Result<Bytes, Error> {
         let WatchOptions { with_values, render, .. } = self.options;
-        let text = self.ops.memory.render(values, move |values, to| {
+        let text = values.render(move |values, to| {
             for (key, entry) in values {
                 let event = if with_values {
                     Event::Put(key, Box::new(entry.clone()))

@@ -1,4 +1,4 @@
-//! Writing one key, and the checks that turn a write away before it reaches [`Ops::commit`].
+//! Writing one key, and the checks that reject a write before it reaches [`Ops::commit`].
 
 use std::sync::Arc;
 use std::time::Duration;

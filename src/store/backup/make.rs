@@ -1,7 +1,7 @@
 //! Makes a backup in three steps: takes a checkpoint on the data's disk, verifies it, and copies it.
 //!
-//! The checkpoint consists of hard links, so it keeps the files that a compaction would free. It goes
-//! as soon as the copy is complete or has been given up.
+//! The checkpoint consists of hard links, so it keeps the files that a compaction would free. The
+//! checkpoint is deleted as soon as the copy is complete or has been abandoned.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

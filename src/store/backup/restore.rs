@@ -1,8 +1,9 @@
 //! Restores a backup into a new data directory.
 //!
-//! The restored node behaves like one that has been offline. Its first session fetches the writes
-//! it missed and removes the keys that were deleted in the meantime. It gets a new id, because it
-//! has forgotten its later writes, and its next ones must not be mistaken for their ancestors.
+//! The restored node behaves like one that has been offline. Its first sync session fetches the
+//! writes it missed and removes the keys that were deleted in the meantime. It gets a new id,
+//! because it has forgotten the writes that it made after the backup. Under the old id, its new
+//! writes could be mistaken for ancestors of those forgotten writes.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,8 +1,9 @@
-//! The chain of commits, which shows that none is missing.
+//! The chain of commits, which shows that no commit is missing.
 //!
-//! Peers take a write that is in this node's context but not among its records for a delete. So a
-//! disk that loses records and keeps its context would have them deleted on every node. To prevent
-//! that, each commit deletes the marker of the previous one and stores its own, in the meta family:
+//! If a write is in this node's context (the writes that it has seen) but not among its records,
+//! peers conclude that the record was deleted. So if a disk lost records but kept the context,
+//! those records would be deleted on every node. To prevent that, each commit deletes the marker of
+//! the previous commit and stores its own, in the meta family:
 //!
 //! | key | value |
 //! |---|---|

@@ -6,10 +6,10 @@
 //! | `expired` | values marked as expired | `expires_at` |
 //! | `tombstones` | deleted keys | time of deletion |
 //!
-//! Whether a value has expired depends only on its header and the clock. The sweep marks it for the
-//! feed, the counts and range tags, and clears the mark if the clock goes back. A fast clock
-//! therefore hides values but never loses them. Dropping a record is permanent, so it goes by the
-//! [GC horizon](crate::Clocks::gc_horizon) instead.
+//! Whether a value has expired depends only on its header and the clock. The sweep marks an expired
+//! value for the feed, the counts and range tags, and clears the mark if the clock goes back. A
+//! fast clock therefore hides values but never loses them. Dropping a record is permanent, so that
+//! decision uses the [GC horizon](crate::Clocks::gc_horizon) instead.
 
 use std::sync::Arc;
 use std::time::Duration;

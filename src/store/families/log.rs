@@ -1,4 +1,5 @@
-//! A numbered log with a size limit, shared by the feed, reports and requests.
+//! A numbered log with a size limit, shared by the feed, the lost-write reports and the remembered
+//! requests.
 //!
 //! | key | value |
 //! |---|---|

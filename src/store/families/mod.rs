@@ -17,7 +17,7 @@
 //!
 //! Requests, reports and the feed are all built on [`log`].
 //!
-//! Code that writes takes the least that it needs:
+//! Code that writes takes the narrowest of these types that is sufficient:
 //!
 //! - An [`Overlay`] has the raw entries, and nothing in memory. That is enough for the history, the
 //!   indexes and the quotas.

@@ -1,4 +1,4 @@
-//! Reports of superseded writes: a [`log`] of the writes that lost a merge.
+//! Lost-write reports: a [`log`] of the writes that lost a merge.
 //!
 //! A report is stored in the same transaction as its merge. The lost value is an attachment, so
 //! listing reports only reads the values on the requested page. A gap in the numbers tells a reader

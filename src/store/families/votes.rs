@@ -9,8 +9,9 @@
 //! | `vote/ballots/` register | its [`Vote`] |
 //! | `vote/rows/` register `/` name | a row of the state that it has accepted |
 //!
-//! A voter must never go back on its word. So votes are synced whatever `storage.durability` says,
-//! and a node that may have lost one takes a new id, which [drops](forget) them all.
+//! A voter must never forget a promise or an accepted state. So votes are synced whatever
+//! `storage.durability` says. A node that may have lost a vote takes a new id, which
+//! [drops](forget) all of its votes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

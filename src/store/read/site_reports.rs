@@ -1,8 +1,9 @@
-//! A member's index of the reports that sites have stored below `.kvs/lost/`.
+//! A member's index of the lost-write reports that sites have stored below `.kvs/lost/`.
 //!
-//! Reports arrive in any order, and a site chooses their keys, dates and sizes. So the index numbers
-//! them as it finds them, which gives readers a cursor, and reads each value once, so that a request
-//! costs no more because a site has stored a lot. It is in memory, and updated when it is used.
+//! Reports arrive in any order, and a site chooses their keys, dates and sizes. So the index
+//! numbers them as it finds them, which gives readers a cursor. The index reads each value only
+//! once, so a site cannot make requests expensive by storing many reports. The index is kept in
+//! memory, and is updated when it is used.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};

@@ -1,7 +1,8 @@
-//! A site's reports of lost writes, as records below `.kvs/lost/NUMBER/`.
+//! A site's lost-write reports, as records below `.kvs/lost/NUMBER/`.
 //!
-//! The site writes one for each report in its log. They then travel, count against the quota and
-//! are deleted like its other records. Deleting either the record or the report removes the other.
+//! The site writes one record for each report in its log. These records are replicated, count
+//! against the quota and are deleted like its other records. Deleting either the record or the
+//! report removes the other.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

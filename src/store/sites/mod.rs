@@ -1,9 +1,12 @@
 //! The store's part in the exchange between a site and its hub.
 //!
-//! A site shows what its hub has, plus its own writes that the hub has not seen. `on_hub` has the
-//! rules of the member, which believes nothing that a site says about others, and `on_site` those of
-//! the site, whose unsent writes are in its `outbox`. Both compare the `sums` of ranges. `quota`
-//! counts what a site costs, and `lost` turns its reports into records.
+//! A site serves the records that its hub has, plus its own writes that the hub has not seen.
+//!
+//! - `on_hub` has the rules for the hub, which trusts nothing that a site says about other nodes.
+//! - `on_site` has the rules for the site, and `outbox` tracks its unsent writes.
+//! - `sums` computes the sums of ranges that both sides compare.
+//! - `quota` counts the storage that a site uses.
+//! - `lost` turns a site's lost-write reports into records.
 
 pub(super) mod lost;
 mod on_hub;

@@ -1,6 +1,6 @@
-//! What a member takes from a site, and what it tells one.
+//! What a member accepts from a site, and what it sends to a site.
 //!
-//! The site may be stolen. So the member takes only the site's own records inside its scope,
+//! The site may be stolen. So the member accepts only the site's own records inside the site scope,
 //! believes only the site's own dots, and never removes anything because the site lacks it.
 
 use std::collections::BTreeMap;

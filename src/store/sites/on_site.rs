@@ -1,7 +1,11 @@
 //! How a site follows its hub.
 //!
-//! The site discards nothing by itself, since a tombstone is its only way to tell of a delete. A
-//! record goes when a newer one arrives, when the hub names it, or when it leaves the scope.
+//! The site never discards a record on its own initiative, since a tombstone is its only way to
+//! tell the hub about a delete. The site removes a record in three cases:
+//!
+//! - A newer record arrives.
+//! - The hub tells the site to remove the record.
+//! - The key leaves the site scope.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;

@@ -1,8 +1,13 @@
-//! A site's *outbox*, which is its context: the dots that no hub has acknowledged.
+//! A site's *outbox*: the dots (write ids) that no hub has acknowledged. A site stores the outbox
+//! as its context.
 //!
-//! Members never forget a site's dots, so the site has to keep them in few runs. It *claims* the
-//! dots that it has no record for, and the hub counts those as seen. Each of its actors is greater
-//! than the last, so one claim, a *floor*, can merge all of its past into a single run.
+//! Members never forget a site's dots, and store them as runs of consecutive dots. To keep the
+//! number of runs small, the site *claims* the dots that it has no record for, and the hub counts
+//! those dots as seen.
+//!
+//! A dot consists of an actor and a counter, and each new actor of a site is greater than the
+//! previous actor. So one claim, called a *floor*, can merge all of the site's past dots into a
+//! single run.
 
 use crate::families::WriteBatch;
 use crate::{SiteSide, StorageError, WriteError};

@@ -6,7 +6,8 @@
 //! | live and dead records | twice the quota | the same, until the dead ones are dropped |
 //! | history | the quota | a key that is written keeps fewer revisions |
 //!
-//! Each record names the site that it is charged to, so removing it refunds the exact amount.
+//! Each record names the site that it is charged to, so removing the record refunds the exact
+//! amount.
 
 use serde::{Deserialize, Serialize};
 

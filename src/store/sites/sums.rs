@@ -1,9 +1,9 @@
 //! The sums that a site and its hub compare.
 //!
-//! A site must not learn the key of the members' Merkle tree, so these *public* sums use a key that
-//! is no secret. There is no second tree for them. They are computed on demand along the node's own
-//! Merkle tree, and cached under its sums. Equal sums mean equal records, so the cache is never
-//! stale, and a write costs nothing until a site asks.
+//! A site must not learn the hash key of the members' Merkle tree, so these *public* sums use a
+//! hash key that is not secret. There is no second tree for them. They are computed on demand along
+//! the node's own Merkle tree, and cached under that tree's sums. Equal sums mean equal records, so
+//! the cache is never stale, and a write costs nothing until a site asks.
 
 use std::ops::ControlFlow;
 

@@ -1,4 +1,5 @@
-//! Tests the context rules by running real sessions between real stores, one message at a time.
+//! Tests the context rules by running real sync sessions between real stores, one message at a
+//! time.
 //!
 //! After each schedule, the clocks are corrected and all nodes sync. They must then be identical,
 //! and no overwritten value may have come back. The highest write that was never overwritten must

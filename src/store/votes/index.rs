@@ -1,7 +1,7 @@
 //! An in-memory index of the strong keys that have a value in this node's replica.
 //!
-//! A key is added before its value is committed and removed after its delete is, so the index may
-//! list too much but never too little.
+//! A key is added before its value is committed and removed after its delete is committed. The
+//! index may therefore list extra keys, but never misses a key.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};

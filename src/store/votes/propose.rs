@@ -1,6 +1,6 @@
-//! The store's part in a strong request. [`Votes::decide`] applies batches to a register's
-//! state. Once a majority has accepted the result, [`Votes::publish`] merges it into this node's
-//! replica, and replication takes it from there.
+//! The store's part in a strong request. [`Votes::decide`] applies batches to a register's state.
+//! Once a majority has accepted the result, [`Votes::publish`] merges it into this node's replica,
+//! and replication carries it to the other nodes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! What can be asked of a register, and what it answers. Both travel between nodes.
+//! The requests to a register, and their responses. Both are sent between nodes.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
-//! Transactions that only read. They compare values in a queue of their own, and on a snapshot
-//! where a write would do that in the writer or in its register.
+//! Transactions that only read. They compare values in a separate queue, so that writes do not wait
+//! for them. Where a writing transaction would compare values in the writer or in its register, a
+//! read-only transaction uses a snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -2,11 +2,11 @@
 //! until it succeeds.
 //!
 //! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
-//! disk, they become visible after recovery, and the next session replicates them.
+//! disk, they become visible after recovery, and the next sync session replicates them.
 //!
-//! If the failure was caused by [damage](crate::damage), the database is repaired first. A member
-//! that would lose records by that waits until it has a peer to fetch them from, because it serves
-//! nothing in between.
+//! If the failure was caused by [damage](crate::damage), the database is repaired first. If the
+//! repair would lose records, a member first waits for a peer to fetch them from, because it cannot
+//! serve between the repair and that sync.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -6,7 +6,7 @@
 //! never waited.
 //!
 //! One change may concern thousands of classes with a thousand conditions each. The writer spends
-//! only a few milliseconds on them, and sends the rest back to be submitted again.
+//! only a few milliseconds on them, and sends the remaining requests back to be submitted again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::Hash;

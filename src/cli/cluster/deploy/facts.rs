@@ -1,6 +1,7 @@
-//! What a look at a host has found. `do_look` in `host.sh` prints it.
+//! The facts about a host, as found by a *look* (an inspection of the host). `do_look` in `host.sh`
+//! prints them.
 //!
-//! A question that has failed is kept apart from one that was answered with "no".
+//! A query that failed is recorded as a failure, so that it is never mistaken for the answer "no".
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

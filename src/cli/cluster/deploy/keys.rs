@@ -1,4 +1,5 @@
-//! The directory of a cluster's keys, in memory, and the changes that commands make to it.
+//! An in-memory copy of the credentials directory (`keys/`), and the changes that commands make to
+//! it.
 
 use std::fs;
 use std::io::ErrorKind;

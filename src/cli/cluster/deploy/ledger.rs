@@ -1,8 +1,12 @@
 //! The ledger, which lists every credential that a cluster has had, and whether it is retired.
 //!
-//! It is a two-phase set: a credential is added once and retired once. So one ledger is at least as
-//! new as another exactly if it has all of its entries, and has retired all that the other has.
-//! Each host keeps a copy, and the keys may only replace what they are at least as new as.
+//! The ledger stops a stale copy of `keys/` from overwriting newer credentials. Each host keeps a
+//! copy of the ledger, and its credentials are replaced only if the operator's ledger is at least
+//! as new as that copy.
+//!
+//! A ledger is a two-phase set: a credential is added once and retired once. Ledger A is at least
+//! as new as ledger B if A lists every credential in B, and has retired every credential that B has
+//! retired.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,10 +1,10 @@
 //! Plans the commands of `deploy/cluster.sh`.
 //!
-//! The script looks at the hosts and carries out steps, but decides nothing. [`planner::plan`] turns
-//! the inventory, the [`keys`] and the hosts' [`facts`] into [`step`]s, and touches neither a file
-//! nor the network. Before that, [`checks`] uses the [`ledger`] to refuse whatever would bring back
-//! a credential. [`script`] writes the steps down for the shell, and `host.sh` is the hosts' side.
-//! `src/DESIGN.md` has the rules, under "Deployments".
+//! The script inspects the hosts and carries out steps, but decides nothing. [`planner::plan`]
+//! turns the inventory, the credentials ([`keys`]) and the hosts' [`facts`] into [`step`]s, and
+//! touches neither a file nor the network. Before that, [`checks`] uses the [`ledger`] to refuse
+//! any command that would reinstall a retired credential. [`script`] writes the steps down for the
+//! shell, and `host.sh` runs on the hosts. `src/DESIGN.md` has the rules, under "Deployments".
 
 mod checks;
 mod facts;
@@ -47,13 +47,13 @@ pub(crate) type Changes = Vec<(String, Option<String>)>;
 
 #[derive(Debug, Args)]
 pub(crate) struct Plan {
-    /// Which functions the script has
+    /// The version of the script, which determines the functions that a plan may call
     #[arg(long, default_value_t = 1)]
     script_version: u32,
     /// The hosts and settings
     #[arg(long)]
     inventory: PathBuf,
-    /// The directory with the results of the latest looks
+    /// The directory with the results of the latest inspection of the hosts
     #[arg(long)]
     facts: PathBuf,
     /// An empty directory for the steps and their files
@@ -82,7 +82,7 @@ struct Order {
     /// The node's host is gone for good
     #[arg(long)]
     dead: bool,
-    /// Somebody else may have a node's key
+    /// Somebody else may have a node's private key
     #[arg(long)]
     stolen: bool,
     /// Keep only the inventory's names in the certificates

@@ -48,8 +48,8 @@ const AFTER_HELP: &str = r#"Examples:
 
 When importing a directory, each regular file becomes a key, with a content type based on its
 extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
-with `..` are skipped, as is anything that is not world-readable unless you pass --private.
-`.git` is left out, and so is whatever .gitignore, .ignore or .kvsignore names. If a .json file is
+with `..` are skipped, as is anything that is not world-readable unless you pass --private. `.git`
+is left out, and so is any file that .gitignore, .ignore or .kvsignore matches. If a .json file is
 invalid, or a file is only a Git LFS pointer, nothing is imported. To also delete the keys of files
 that are gone, use `kvs apply`.
 
@@ -59,9 +59,10 @@ are ignored, because every write gets a new version. Unknown fields are an error
 `expires_at` is converted to a TTL using this machine's clock, and expired records are skipped.
 A manifest of `kvs apply` is skipped unless its `origin` shows that a member wrote it.
 
-With --changed, each key is read first, so the token needs the `read` scope too. A key is written
-only if its bytes or content type differ. If only the lifetime differs, as it always does with a
-`ttl`, the key is touched and keeps its history. Keys that are not in the input are never deleted.
+With --changed, each key is read first, so the token needs the `read` permission too. A key is
+written only if its bytes or content type differ. If only the lifetime differs, as it always does
+with a `ttl`, the key is touched and keeps its history. Keys that are not in the input are never
+deleted.
 
 Skipped entries are listed on standard error. The import stops at the first error and keeps the
 records stored so far. To resume, run it again with the --from value in the error message."#;

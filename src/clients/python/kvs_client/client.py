@@ -42,18 +42,21 @@ _T = TypeVar("_T")
 
 
 class Client:
-    """Uses the first node of its list that works. Threads and forked processes can share a client.
+    """Uses the first working node in its list. Threads and forked processes can share a client.
 
-    Anything that several processes count or claim belongs under `strong/`. Other keys are local:
-    each node decides their swaps alone, so two nodes can both accept a swap of the same version.
+    Keep counters, locks and unique names that several processes share under `strong/`. Other keys
+    are local: each node decides their swaps alone, so two nodes can both accept a swap of the same
+    version.
 
     - `url` lists the nodes, separated by commas. The default is KVS_URL.
     - `token` defaults to KVS_TOKEN. Without one, `token_file` or KVS_TOKEN_FILE is read again for
       each request.
-    - `ca` is a PEM file. The default is KVS_CA, or else the system's trust store.
+    - `ca` is a PEM file with the CAs to trust. The default is KVS_CA, or else the system's trust
+      store.
     - `timeout` is how long a node may be silent before it counts as failed. A node can take 5
-      seconds to find that it has no majority. An upload gets another second for every 10 kB.
-    - `retry_for` is for how long a call starts new attempts. Zero allows one attempt.
+      seconds to find that it cannot reach a majority of the voters. An upload gets another second
+      for every 10 kB.
+    - `retry_for` is how long a call keeps retrying. Zero allows one attempt.
     """
 
     def __init__(
@@ -81,7 +84,7 @@ class Client:
 
     def put(self, key: str, value: Any, ttl: float | None = None) -> Version | None:
         """Stores a value, which expires after `ttl` seconds if that is given. Returns the new
-        version, or None if the first response was lost.
+        version, or None if the write succeeded but its first response was lost.
         """
         path = f"/kv/{quote(key)}" + ("" if ttl is None else f"?ttl={duration(ttl)}")
         return self._write(key, Request("PUT", path, Kind.WRITE, is_strong(key), encode(value)))
@@ -98,8 +101,8 @@ class Client:
         return Swap(True)
 
     def cas(self, key: str, expected: Expected, value: Any, ttl: float | None = None) -> Swap:
-        """Stores a value if `key` has the expected version, uuid or timestamp. None expects that
-        the key does not exist.
+        """Stores a value if `key` has the expected version, uuid or timestamp. Pass None to expect
+        that the key does not exist.
         """
         return self._try_swap(key, expected, encode(value).fields(duration(ttl)))
 
@@ -121,8 +124,8 @@ class Client:
                 return value
 
     def touch(self, key: str, ttl: float | None) -> bool:
-        """Lets `key` expire `ttl` seconds from now, or never. This gives the key a new version.
-        Returns whether the key exists.
+        """Makes `key` expire `ttl` seconds from now, or removes its expiry if `ttl` is None. This
+        gives the key a new version. Returns whether the key exists.
         """
         query = f"?ttl={duration(ttl) or 'none'}"
         with ignoring("key_not_found"):
@@ -138,7 +141,9 @@ class Client:
         return []
 
     def list(self, prefix: str) -> dict[str, Any]:
-        """Returns a dict of the keys under `prefix` and their values. It is not a snapshot."""
+        """Returns a dict of the keys under `prefix` and their values. The result is not a snapshot:
+        keys can change while they are being listed.
+        """
         seen = self._nodes.seen.under(prefix)
         values: Object = {}
         page: Object = {"next": ""}
@@ -151,7 +156,7 @@ class Client:
 
     def txn(self, compare: Steps = (), success: Steps = (), failure: Steps = ()) -> dict[str, Any]:
         """Runs a transaction as `kvs txn --help` describes it, and returns a dict with `succeeded`
-        and `results`. It never runs twice.
+        and `results`. The transaction never runs twice, even if the client retries the request.
         """
         return run_txn(self._nodes, compare, success, failure)
 
@@ -164,9 +169,9 @@ class Client:
     def mirror(self, prefix: str, on_change: Callable[[Mirror], object] | None = None) -> Mirror:
         """Returns a complete copy of `prefix` and the keys under it, which a thread keeps current.
 
-        That thread calls `on_change(mirror)` once the copy is complete, and after each change.
-        The copy never shows a part of a transaction that its node has committed. A forked process
-        gets its own thread, which also calls `on_change`.
+        That thread calls `on_change(mirror)` once the copy is complete, and after each change. A
+        transaction that was committed on the mirror's node appears in the copy all at once. A
+        forked process gets its own thread, which also calls `on_change`.
         """
         return Mirror(self._nodes, prefix, on_change)
 
@@ -180,11 +185,11 @@ class Client:
         cancel: threading.Event | None = None,
     ) -> Iterator[Lock]:
         """Waits for the lock `key`, and holds it during a `with` block. If this process dies, the
-        lock is free after `ttl` seconds. The block ends with `lock_lost` if the lock was lost.
+        lock is free after `ttl` seconds. The block raises `lock_lost` if the lock was lost.
 
         The wait continues through outages. It fails with `lock_timeout` after `timeout` seconds,
-        and with `cancelled` once `cancel` is set. With a timeout of zero, the client asks once, and
-        fails like any other call if there is no majority.
+        and with `cancelled` once `cancel` is set. With a timeout of zero, the client tries to take
+        the lock once, and fails like any other call if no majority of the voters is available.
 
         A forked process neither holds nor releases its parent's lock.
         """
@@ -193,8 +198,8 @@ class Client:
             yield lock
 
     def is_connected(self) -> bool:
-        """Whether the node that serves this client's local keys is connected to another member or,
-        if it is a site, to a hub. This is false if no node answers.
+        """Whether the node that serves this client's local keys is connected to another member (or
+        to a hub, if the node is a site). This is false if no node answers.
         """
         return self._nodes.is_connected(self._nodes.starting_at(self._nodes.current()))
 

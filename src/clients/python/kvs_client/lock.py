@@ -1,7 +1,8 @@
-"""A lock is a strong key with a lifetime, which its holder keeps renewing.
+"""A lock is a strong key with a TTL, which its holder keeps renewing.
 
-A request for the lock can still win after its caller has given up. So a thread makes the requests,
-sees the last one through, and releases a lock that nobody is waiting for.
+A request for the lock can still succeed after its caller has given up. So a thread makes the
+requests, waits for the result of the last request, and releases the lock if the caller no longer
+wants it.
 """
 
 from __future__ import annotations
@@ -24,7 +25,8 @@ GRACE = 2  # how long a caller that gives up still waits for the last request
 
 
 class Lock:
-    """`token` is the fencing token, which is greater than that of any earlier holder."""
+    """A held lock. `token` is the fencing token, which is greater than that of any earlier
+    holder."""
 
     token: int
 
@@ -47,7 +49,8 @@ class Lock:
 
     @property
     def held(self) -> bool:
-        """Turns false while a third of the lease is left, so that there is time to stop."""
+        """Whether the lock is still held. If the lock cannot be renewed, this turns false while a
+        third of the lease is left, so that your work has time to stop."""
         if self._pid != os.getpid():
             return False
         if time.monotonic() > self._renewed + self._ttl * 2 / 3:

@@ -20,8 +20,8 @@ _MIRRORS: weakref.WeakSet[Mirror] = weakref.WeakSet()
 class Mirror:
     """Reading a mirror never waits for the network. It keeps its last values while no node answers.
 
-    After a permanent error, such as an expired token, reading it raises that error. With a token
-    file, it waits for a new token instead.
+    After a permanent error, such as an expired token, reading the mirror raises that error. If the
+    token comes from a file, the client waits for a new token in that file instead.
     """
 
     def __init__(
@@ -39,7 +39,8 @@ class Mirror:
             _MIRRORS.add(self)
 
     def get(self, key: str, default: Any = None) -> Any:
-        """Returns the value of `key`, which includes the prefix. Do not modify the value."""
+        """Returns the value of `key`. Pass the full key, including the prefix. Do not modify the
+        value."""
         self._check()
         with GUARD:
             return self._values.get(key, default)
@@ -52,7 +53,7 @@ class Mirror:
 
     def is_connected(self) -> bool:
         """Like `Client.is_connected`, for the node that the copy comes from. If this is false, the
-        copy may be out of date. It makes a request.
+        copy may be out of date. Unlike reading the mirror, this call makes a request.
         """
         self._check()
         return self._stream.is_live and self._nodes.is_connected([self._stream.node])

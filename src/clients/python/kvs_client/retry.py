@@ -1,4 +1,5 @@
-"""Decides where a request may be repeated, and what the client knows in the end."""
+"""Decides on which nodes a request may be retried, and whether a failed write may have taken
+effect."""
 
 from __future__ import annotations
 

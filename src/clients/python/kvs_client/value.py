@@ -48,11 +48,11 @@ class Revision:
 
 @dataclass(frozen=True)
 class Swap:
-    """The result of `cas` or `delete_if`, which is true if the key was as expected.
+    """The result of `cas` or `delete_if`. A `Swap` is truthy if the key was as expected.
 
-    In that case `version` is the new version, or None if the first response was lost. Otherwise
-    `value` and `version` are the current ones, or None if the key does not exist. `value` is also
-    None if the token may not read it.
+    In that case `version` is the new version, or None if the write succeeded but its first response
+    was lost. Otherwise `value` and `version` are the current ones, or None if the key does not
+    exist. `value` is also None if the token may not read it.
     """
 
     swapped: bool

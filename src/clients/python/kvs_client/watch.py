@@ -23,10 +23,10 @@ SILENCE_MAX = 7  # a node that misses two heartbeats counts as dead
 
 @dataclass(frozen=True)
 class Change:
-    """Only a "put" has a value and a version. Its value is `omitted`, and None, if it exceeds 64 KiB
-    or is no longer stored.
+    """Only a "put" has a value and a version. If the value exceeds 64 KiB or is no longer stored,
+    `value` is None and `omitted` is true.
 
-    After a "reset", changes may have been missed, for example because the watch has moved to
+    After a "reset", changes may have been missed, for example because the watch has failed over to
     another node. Read the keys again.
     """
 
@@ -39,7 +39,7 @@ class Change:
 
 class Watch:
     """Iterates over changes, and waits while no node answers. A permanent error, such as an expired
-    token, is raised. With a token file, the watch waits for a new token instead.
+    token, is raised. If the token comes from a file, the watch waits for a new token instead.
     """
 
     def __init__(self, nodes: Nodes, prefix: str) -> None:
@@ -62,8 +62,8 @@ class Watch:
         raise StopIteration
 
     def close(self) -> None:
-        """Another thread or a signal handler may call this. An iteration that is waiting then ends
-        with the node's next heartbeat, which takes up to 3 seconds.
+        """Closes the watch. Another thread or a signal handler may call this. An iteration that is
+        waiting then ends with the node's next heartbeat, which takes up to 3 seconds.
         """
         self._stream.is_closed = True
         with suppress(ValueError):  # it is running

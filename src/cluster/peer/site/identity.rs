@@ -1,6 +1,6 @@
 //! The TLS and QUIC settings of sites.
 //!
-//! A site presents a bare Ed25519 key (RFC 7250), which cannot expire. A hub presents its
+//! A site presents a bare Ed25519 public key (RFC 7250), which cannot expire. A hub presents its
 //! certificate together with the CA, of which the site knows only a hash.
 
 use std::ops::RangeInclusive;

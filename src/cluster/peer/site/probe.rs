@@ -1,7 +1,8 @@
 //! Sends and answers [probes](kvs_core::proto::probe).
 //!
-//! QUIC's first packet has 1,200 bytes, and is repeated ever more rarely. Waiting for a link with
-//! handshakes would be expensive, and would still miss brief contacts.
+//! A site that is offline needs a cheap way to notice that its link is back. QUIC handshakes are
+//! unsuitable: the first packet has 1,200 bytes, and is retransmitted at growing intervals, so the
+//! site would miss a link that is up only briefly.
 
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::SocketAddr;

@@ -1,11 +1,12 @@
-//! The policy of one connection: whether it is alive, when a session is due, and how much to send.
+//! The policy of one connection: whether it is alive, when a sync session is due, and how much to
+//! send.
 //!
 //! The connection's tasks tell the [`Pacer`] what has happened and when, and ask it what to do. It
 //! reads no clock and waits for nothing, so a test can take it through any history step by step.
 //!
-//! Pushes are the quick way to the peer, and sessions are the sure way. Any write may therefore be
-//! left out of the pushes, as long as a session is requested afterwards. The pacer keeps that
-//! request until a session that *began after it* has compared every key.
+//! Pushes are fast but can miss writes, whereas a sync session finds every difference. Any write
+//! may therefore be left out of the pushes, as long as a session is requested afterwards. The pacer
+//! keeps that request until a session that *began after the request* has compared every key.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Tests which connections count, and when sessions take turns.
+//! Tests which connections count, and when sync sessions take turns.
 
 use super::*;
 use crate::replication::connection::PeerConnection;

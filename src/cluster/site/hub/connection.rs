@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::push_queue::PushQueue;
 use super::site_table::SiteConnection;
-use super::status::NEWER_TERMS;
+use super::status_record::NEWER_TERMS;
 use super::{Forwarded, Hub, requests};
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
 use crate::site::{LinkError, clocks_parted, receive, send, stopping};

@@ -3,11 +3,12 @@
 //! | key | value |
 //! |---|---|
 //! | `.kvs/sites/NAME` | the [`SiteRecord`], in JSON |
-//! | `.kvs/undone/NAME` | one that has lost to a concurrent change, until the next change |
+//! | `.kvs/undone/NAME` | a record that has lost to a concurrent change, until the next change |
 //! | `.kvs/removed/NUMBER` | the name of a site that was removed |
 //! | `.kvs/retired/KEY` | `NAME/NUMBER` of the site that had this public key |
 //!
-//! The last two are never deleted or replaced, so a removal cannot lose to a concurrent edit.
+//! The records under `removed` and `retired` are never deleted or replaced, so a removal cannot
+//! lose to a concurrent edit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Hub;
-use super::status::Status;
+use super::status_record::Status;
 use kvs_core::model::site::{HUBS_MAX, SITES, UNDONE, below};
 use kvs_core::model::{
     Content, HubAddress, Key, Member, NodeId, Prefix, SiteKey, SiteNumber, SiteRecord, SiteScope,

@@ -1,5 +1,5 @@
-//! Decides how well a site is. Its list, rollouts, the page and the metrics all follow from
-//! [`SiteView::problems`].
+//! Determines a site's health. The list of sites, rollouts, the page and the metrics all follow
+//! from [`SiteView::problems`].
 
 use super::{SiteState, SiteView};
 use kvs_core::model::{Key, quoted};

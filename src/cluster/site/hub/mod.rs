@@ -1,9 +1,10 @@
 //! A member as the *hub* of *sites*, the untrusted nodes that replicate only some prefixes. It
 //! admits them, answers their requests and pushes new writes to them.
 //!
-//! `directory` knows which sites there are, `status` what the members know of them, and `health`
-//! what that amounts to. Each site has a `connection`, with its `requests` and its `push_queue`. `site_table` has what outlasts a
-//! connection.
+//! - `directory` stores which sites exist.
+//! - `status` stores what the members know about each site, and `health` finds problems in it.
+//! - `connection` serves one site, with its `requests` and its `push_queue`.
+//! - `site_table` keeps the state that must outlast a connection.
 
 mod connection;
 mod directory;
@@ -12,6 +13,7 @@ mod push_queue;
 mod requests;
 mod site_table;
 mod status;
+mod status_record;
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -388,7 +390,7 @@ mod tests {
     #[test]
     fn the_schema_is_pinned() {
         kvs_schema::Schema::default()
-            .json::<super::status::Status>()
+            .json::<super::status_record::Status>()
             .value("tag of no revocations", super::push_queue::tag_of(&SystemSet::default()))
             .check("hub");
     }

@@ -1,7 +1,7 @@
 //! The writes and notices that a hub pushes to one site.
 //!
 //! Only keys are queued, and little is in flight. A site that falls behind misses pushes and gets a
-//! session instead, so the next write reaches it at once.
+//! sync session instead, so the next write reaches it at once.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::push_queue::PushQueue;
-use super::status::Status;
+use super::status_record::Status;
 use super::{Hub, TICK};
 use crate::pacing::Silence;
 use crate::peer::{Link, SitePeer};

@@ -1,35 +1,30 @@
-//! How each site is doing, as any member can tell.
+//! The status of each site, stored so that any member can read it.
 //!
 //! A hub writes what it knows of a site under `.kvs/status/NUMBER/HUB`, and only when that changes.
-//! With a key for each hub, no two members write the same one. Readers put them together.
+//! With a key for each hub, no two members write the same key. Readers combine the entries of all
+//! hubs.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
 use super::directory::key_in;
 use super::site_table::SiteConnection;
+use super::status_record::{Presence, Status};
 use super::{Hub, SiteError};
 use crate::site::patience;
 use kvs_core::model::site::below;
-use kvs_core::model::{HubAddress, Key, Member, SiteKey, SiteNumber, SiteRecord, Timestamp};
+use kvs_core::model::{Key, Member, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::site::{CloseReason, HEALTH_PROTOCOL, Hello, SiteFault};
 use kvs_store::{StorageError, Usage, WriteError};
 
 /// Changes are gathered for this long, since many sites often arrive together.
 const WRITE_AFTER: Duration = Duration::from_millis(250);
-/// A status is renewed this often, so that the last contact is roughly right if the hub crashes.
-const RENEW_AFTER: Duration = Duration::from_secs(6 * 3600);
 /// The shortest time between two warnings about one site.
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 /// A site that returns within this time is taken to have the same faults, until it has said.
 const FAULTS_KEPT: Duration = Duration::from_secs(60);
-
-pub(super) const NEWER_TERMS: &str = "the site has newer settings than this hub; if the cluster was \
-                               restored, repeat the lost changes with `kvs site set`";
 
 /// Whether a site is connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -69,69 +64,6 @@ pub struct SiteView {
     pub is_nearing_cap: bool,
     /// Its followers' reports of edited files. Those are clients' keys, so the server fills this in.
     pub edit_reports: Vec<Key>,
-}
-
-/// Its format is frozen.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Status {
-    hub: String,
-    /// Set while the site is connected.
-    presence: Option<Presence>,
-    heard_at: Option<Timestamp>,
-    is_up_to_date: bool,
-    software: Option<String>,
-    error: Option<String>,
-    /// When the site last arrived or the error was set. Only the latest hub's error counts.
-    judged_at: Timestamp,
-    /// The last key that two machines were found to use.
-    cloned_key: Option<SiteKey>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    faults: Option<Vec<SiteFault>>,
-    /// The key that the site last came with, and the [`SiteRecord::hubs`] that it was given then.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    told: Option<(SiteKey, Vec<HubAddress>)>,
-    /// If the hub has crashed under the site, a time by which it had. `heard_at` may be hours older.
-    #[serde(skip)]
-    lost_hub_by: Option<Timestamp>,
-    #[serde(skip)]
-    logged_at: Timestamp,
-}
-
-/// Its format is frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Presence {
-    #[serde(rename = "visit")]
-    connection: u64,
-    since: Timestamp,
-    /// A hub that crashes cannot say that its sites have left.
-    hub_started_at: Timestamp,
-    process: u64,
-    is_metered: bool,
-}
-
-impl Status {
-    pub(super) fn leave(&mut self, connection: u64, heard_at: Timestamp) {
-        if self.presence.take_if(|it| it.connection == connection).is_some() {
-            self.heard_at = self.heard_at.max(Some(heard_at));
-        }
-    }
-
-    pub(super) fn set_faults(&mut self, faults: Vec<SiteFault>) {
-        self.faults = Some(faults);
-    }
-
-    pub(super) fn terms_changed(&mut self) {
-        self.error.take_if(|error| error == NEWER_TERMS);
-    }
-
-    pub(super) fn finish_session(&mut self, is_complete: bool, now: Timestamp) {
-        if is_complete {
-            self.error = None;
-        }
-        if self.heard_at.is_some_and(|at| now.distance(at) > RENEW_AFTER) {
-            self.heard_at = Some(now);
-        }
-    }
 }
 
 fn folder(site: SiteNumber) -> String {

@@ -1,4 +1,4 @@
-//! What the streams of one connection share, and the watch over its hub.
+//! The state that the streams of one connection share, and the monitoring of the hub.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

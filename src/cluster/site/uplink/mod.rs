@@ -3,7 +3,7 @@
 //! `search` finds the hub. On the `connection`, `push` sends the site's writes, `receive` merges
 //! the hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its
 //! own, and they share the link equally, so a new write never waits for a backlog. The `pacer`
-//! decides whether the hub is alive, and when a session is due. Each session begins with the
+//! decides whether the hub is alive, and when a sync session is due. Each session begins with the
 //! `outbox`.
 
 mod connection;

@@ -1,5 +1,8 @@
-//! Works through the site's outbox: queues its records, and claims the gaps between them. Also
-//! decides what has to wait there when the scope shrinks.
+//! Sends the records in the site's outbox, which holds the writes that no hub has acknowledged.
+//!
+//! This module also *claims* the dots (write ids) between those records, which asks the hub to
+//! count them as seen. When the site scope shrinks, it decides which writes must wait in the
+//! outbox.
 
 use super::connection::Connection;
 use super::pacer::Setback;

@@ -1,11 +1,13 @@
-//! The policy of a site's connection: whether its hub is alive, and when a session is due.
+//! The policy of a site's connection: whether its hub is alive, and when a sync session is due.
 //!
-//! Like a member's, this [`Pacer`] is told what has happened. It reads no clock and waits for
-//! nothing, and it keeps a request until a session that *began after it*.
+//! Like a member's pacer, this [`Pacer`] is told what has happened. It reads no clock and waits for
+//! nothing. A request for a sync session is satisfied only by a session that *began after the
+//! request*.
 //!
-//! The hub stores a site's dots as *runs*, up to a *cap*. To join the runs, the site *claims* the
-//! dots between them, or its whole past (a *floor*). See "Why a site costs the same at any age" in
-//! `src/DESIGN.md`.
+//! The hub stores a site's dots (write ids) as *runs* of consecutive dots, and the number of runs
+//! has a *cap*. To join runs, the site *claims* the dots between them: it asks the hub to count
+//! those dots as seen. A claim of the site's whole past is called a *floor*. See "Why a site costs
+//! the same at any age" in `src/DESIGN.md`.
 
 use std::time::Duration;
 

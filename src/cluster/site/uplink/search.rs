@@ -1,4 +1,4 @@
-//! Finds a hub that welcomes the site, and a better one when that is needed.
+//! Finds a hub that accepts the site, and fails over to a better hub when necessary.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

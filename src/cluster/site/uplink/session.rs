@@ -1,8 +1,9 @@
 //! A site's anti-entropy sessions, which find whatever the pushes have missed.
 //!
-//! The site sends a fingerprint for each range of its share, splits those that differ, and lists
-//! its records once few are left. The hub answers with its decision for each key that differs. A
-//! session is *complete* if nothing was postponed, and no record stayed that the hub lacks.
+//! The site sends a fingerprint for each range of its share, splits the ranges that differ, and
+//! lists the records of a range once it is small. The hub answers with its decision for each key
+//! that differs. A session is *complete* if nothing was postponed, and the site has kept no record
+//! that the hub lacks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;

@@ -1,9 +1,9 @@
 //! Finds out whom to dial, at the cost of one small datagram per attempt.
 //!
 //! A node sends a *discovery ping* to the gossip address of seeds and of members that it is not
-//! connected to. Whoever is there answers to the source address, so neither has to know its own.
-//! That is safe: the answer is no larger than the ping, a repeated ping gets none, and an answer
-//! counts only if it echoes a fresh nonce.
+//! connected to. The receiver answers to the source address, so neither node has to know its own
+//! address. That is safe: the answer is no larger than the ping, a repeated ping gets no answer,
+//! and an answer counts only if it echoes a fresh nonce.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;

@@ -4,8 +4,9 @@
 //! wins. A node that restarts or moves therefore replaces its old entry immediately. A new node at
 //! an old address is a separate member. SWIM's incarnation numbers count within one generation.
 //!
-//! foca probes every member. Its verdict has one exception: a member that is heard on its connection
-//! is shown as alive, because a busy link can delay probes for longer than foca waits.
+//! foca probes every member. kvs overrides foca's verdict in one case: a member whose peer
+//! connection still delivers messages is shown as alive, because a busy link can delay probes for
+//! longer than foca waits.
 
 mod discovery;
 mod effects;

@@ -1,7 +1,7 @@
 //! The quorum's configuration, which says who the voters are.
 //!
-//! A voter serves only the configuration that it has stored, so storing the next one ends the old
-//! epoch. The voters of the new epoch then fetch the registers before they vote.
+//! A voter serves only the configuration that it has stored, so storing the next configuration ends
+//! the old epoch. The voters of the new epoch then fetch the registers before they vote.
 //!
 //! A quorum begins with a *founder*. In epoch 0 nobody votes, while the founder gathers what the
 //! others know. In epoch 1 it is the only voter, and from there the configuration changes as usual.

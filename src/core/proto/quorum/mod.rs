@@ -1,8 +1,8 @@
 //! The rules of CASPaxos (Rystsov, arXiv:1802.07000), which decides the strong keys.
 //!
-//! The keys hash into [`Register`]s. To change one, a voter asks a majority to promise a [`Ballot`],
-//! takes the newest state that they report, changes it, and asks a majority to accept the result.
-//! Any voter can do that at any time, so there is no leader and no log.
+//! The keys hash into [`Register`]s. To change a register, a voter asks a majority to promise a
+//! [`Ballot`], takes the newest state that they report, changes it, and asks a majority to accept
+//! the result. Any voter can do that at any time, so there is no leader and no log.
 //!
 //! A state is a [`Head`] and some [`Row`]s, and a [`Proposal`] carries only the rows that change.
 //! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`VoterConfig`] and

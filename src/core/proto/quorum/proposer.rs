@@ -1,9 +1,9 @@
 //! The proposer's choices: whether to forward, prepare or continue, and what the replies mean.
 //!
 //! The voter that proposed last is the register's *distinguished proposer*. It skips the prepare,
-//! and the other voters forward their batches to it. That is only a courtesy, which keeps them from
-//! outbidding each other. A voter that gets no prompt answer proposes by itself, and safety never
-//! depends on who does.
+//! and the other voters forward their batches to it. Forwarding is only an optimisation, which
+//! keeps the voters from outbidding each other's ballots. A voter that gets no prompt answer
+//! proposes by itself, and safety never depends on which voter proposes.
 
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! Anti-entropy: finds the records that differ between two stores and exchanges them in both
 //! directions.
 //!
-//! An [`Initiator`] drives the session, and a stateless [`Responder`] answers its requests.
+//! An [`Initiator`] drives the sync session, and a stateless [`Responder`] answers its requests.
 //!
 //! 1. The initiator compares the root sums. If they match, the session ends.
 //! 2. It asks the responder to cut differing ranges into blocks, and recurses until a range

@@ -1,4 +1,4 @@
-//! The store interface, limits and errors shared by both sides of a session.
+//! The store interface, limits and errors shared by both sides of a sync session.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

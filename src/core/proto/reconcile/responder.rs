@@ -1,4 +1,4 @@
-//! The side of a session that answers requests; see [`reconcile`](super).
+//! The side of a sync session that answers requests; see [`reconcile`](super).
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;

@@ -1,8 +1,8 @@
 //! Gossip key rotation.
 //!
-//! A rotation has three steps: all members accept the new key, all members send with it, and the
-//! old key is retired. Each step waits for every connected member, so gossip among them has no
-//! gap.
+//! A rotation has three steps: all members accept the new gossip key, all members send with it, and
+//! the old gossip key is retired. Each step waits for every connected member, so gossip among them
+//! has no gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

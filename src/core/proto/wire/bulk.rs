@@ -1,5 +1,5 @@
 //! Messages that move many records or large values in small frames, so that what has arrived is
-//! kept when a contact ends. Either side of a session may send them.
+//! kept when a connection is lost. Either side of a sync session may send them.
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;

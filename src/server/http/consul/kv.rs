@@ -68,7 +68,7 @@ pub(super) async fn get(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> C
         return Ok(with_index(StatusCode::NOT_FOUND.into_response(), index));
     }
     let response = if client.has("raw") && matches!(query, ConsulQuery::Key(_)) {
-        let text = ops.memory().render(found, |items, to| {
+        let text = found.render(|items, to| {
             to.extend_from_slice(items.first().map_or(&[], |item| &item.value));
             Ok(())
         });
@@ -76,7 +76,7 @@ pub(super) async fn get(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> C
         let inert = [(X_CONTENT_TYPE_OPTIONS, "nosniff"), (CONTENT_SECURITY_POLICY, "sandbox")];
         (inert, respond::ok(TEXT, text.await?)).into_response()
     } else {
-        let text = ops.memory().render(found, move |items, to| {
+        let text = found.render(move |items, to| {
             if is_names {
                 let mut names: Vec<_> = items.iter().map(|item| &item.name).collect();
                 names.dedup();

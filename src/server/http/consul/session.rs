@@ -160,7 +160,7 @@ async fn respond_with(
 ) -> ConsulResult {
     let Indexed { index, found } =
         Consul::new(ops).sessions().list(&client.caller, id, node, client.read_options()?).await?;
-    let text = ops.memory().render(found, |sessions, to| {
+    let text = found.render(|sessions, to| {
         respond::write_json(&sessions.iter().map(describe).collect::<Vec<_>>(), to)
     });
     Ok(with_index(respond::ok(JSON, text.await?), index))

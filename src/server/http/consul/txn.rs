@@ -71,7 +71,7 @@ pub(super) async fn txn(
     drop(text);
     match Consul::new(&ops).txn(&client.caller, verbs, permit).await? {
         Ok(found) => {
-            let text = ops.memory().render(found, |items, to| {
+            let text = found.render(|items, to| {
                 let results = items.iter().map(|item| KvResult { kv: Pair::of(item) }).collect();
                 respond::write_json(&Results { results, errors: () }, to)
             });

@@ -19,7 +19,7 @@ use super::writes::{ParsedSwap, parse_swap, parse_txn};
 use super::{json, patch};
 use crate::http::respond::{JSON_PATCH, MERGE_PATCH};
 use crate::http::server::BYTE_TIME;
-use crate::ops::{BodyPermit, Caller, Error, Ops, json_body_bytes};
+use crate::ops::{BodyPermit, Caller, Error, Ops, compute, json_body_bytes};
 use kvs_client::api::code::Code;
 use kvs_core::model::patch::Patch;
 use kvs_runtime::config::LimitsConfig;
@@ -72,8 +72,7 @@ impl RequestBody {
             ));
         }
         let size = bytes.len();
-        let hashed =
-            self.ops.memory().compute(size, move || Change::put(content_type, bytes, lifetime));
+        let hashed = compute(size, move || Change::put(content_type, bytes, lifetime));
         Ok((hashed.await, permit))
     }
 

@@ -1,4 +1,5 @@
-//! The hub's half. The site may have been stolen, so nothing that it sends is trusted.
+//! The hub's side of a forwarded request. The site may have been stolen, so nothing that it sends
+//! is trusted.
 
 use std::pin::pin;
 use std::sync::Arc;

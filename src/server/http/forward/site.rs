@@ -1,4 +1,5 @@
-//! The site's half: it authenticates the client, and relays the request and its response.
+//! The site's side of a forwarded request. The site authenticates the client, and relays the
+//! request and its response.
 
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@
 //! timing one turn of the scheduler, in which every ready connection runs once. A slow turn that
 //! serves few requests is ignored, since it means the machine is busy with something else.
 //!
-//! Only those who cause the overload are rejected: each sender keeps a share of every turn.
+//! Only the clients that cause the overload are rejected: each sender keeps a share of every turn.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash};

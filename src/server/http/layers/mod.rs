@@ -6,7 +6,8 @@
 //!   send on behalf of foreign pages.
 //! - [`mod@recheck`] withholds a response from a caller whose token is no longer valid.
 //!
-//! They form a single layer, because each further one would add about 5% to the work of a read.
+//! They form a single layer, because each additional layer would add about 5% to the work of a
+//! read.
 
 mod browsers;
 mod load;

@@ -96,7 +96,7 @@ async fn envelope_response(
 ) -> Result<Response, Error> {
     let tag = respond::etag(found.value.header.version.uuid);
     let unsent = ops.is_unsent(&found.value.header);
-    let text = ops.memory().render(found, move |entry, to| {
+    let text = found.render(move |entry, to| {
         let scope = (by == Some(Consistency::Quorum)).then(|| "quorum".into());
         respond::write_json(
             &Envelope { scope, unsent, ..envelope::of_entry(&key, entry, form) },

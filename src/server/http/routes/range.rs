@@ -114,11 +114,11 @@ pub(in crate::http) async fn scan(
             ));
         }
         let listed = lists.json_values(&scan.prefix, &conditions).await?;
-        range_response(listed, |values| array_response(&ops, values)).await?
+        range_response(listed, array_response).await?
     } else if prefers_ndjson(&headers) {
         let scanned = lists.scan_stream(&scan, &conditions).await?;
         range_response(scanned, |stream| {
-            Lines { ops, stream, form, items: 0, needs_end: query.end }.respond()
+            Lines { stream, form, items: 0, needs_end: query.end }.respond()
         })
         .await?
     } else if query.end {
@@ -138,7 +138,7 @@ async fn page_response(
     form: ContentForm,
 ) -> Result<Response, Error> {
     let unsent: Vec<_> = page.value.items.iter().map(|(_, it)| ops.is_unsent(&it.header)).collect();
-    let text = ops.memory().render(page, move |page, to| {
+    let text = page.render(move |page, to| {
         let items = page.items.iter().zip(unsent);
         let body = api::ScanPage {
             prefix: prefix.as_str().to_owned(),
@@ -155,8 +155,8 @@ async fn page_response(
     Ok(respond::ok(JSON, text.await?))
 }
 
-async fn array_response(ops: &Ops, values: Reserved<Vec<Bytes>>) -> Result<Response, Error> {
-    let text = ops.memory().render(values, |values, to| {
+async fn array_response(values: Reserved<Vec<Bytes>>) -> Result<Response, Error> {
+    let text = values.render(|values, to| {
         to.push(b'[');
         for (index, value) in values.iter().enumerate() {
             if index > 0 {
@@ -172,7 +172,6 @@ async fn array_response(ops: &Ops, values: Reserved<Vec<Bytes>>) -> Result<Respo
 
 /// A scan as NDJSON.
 struct Lines {
-    ops: Arc<Ops>,
     stream: ScanStream,
     form: ContentForm,
     /// The number of lines so far.
@@ -203,7 +202,7 @@ impl Lines {
         if let Some(batch) = self.stream.next().await? {
             self.items += batch.value.items.len() as u64;
             let form = self.form;
-            let text = self.ops.memory().render(batch, move |batch, to| {
+            let text = batch.render(move |batch, to| {
                 for (key, entry) in &batch.items {
                     respond::write_json(&envelope::of_line(key, entry, form), to)?;
                     to.push(b'\n');

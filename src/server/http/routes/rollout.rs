@@ -26,7 +26,7 @@ pub(in crate::http) async fn get(
     Params(query): Params<RolloutQuery>,
 ) -> Result<Response, Error> {
     let rollout = RolloutReader { ops: &ops, caller: &caller }.read(prefix, query.keys).await?;
-    Ok(respond::ok(JSON, ops.memory().render(rollout, respond::write_json).await?))
+    Ok(respond::ok(JSON, rollout.render(respond::write_json).await?))
 }
 
 pub(in crate::http) async fn heartbeat(

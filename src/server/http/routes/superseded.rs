@@ -37,7 +37,7 @@ pub(in crate::http) async fn list(
     let since = query.since.as_deref().map(ReportCursor::parse).transpose()?;
     let page = LostWrites::new(&ops).list(&caller, &prefix, since, query.limit.0).await?;
     let form = query.exact.form();
-    let text = ops.memory().render(page, move |page, to| {
+    let text = page.render(move |page, to| {
         let body = SupersededBody {
             items: page.items.iter().map(|item| describe(item, form)).collect(),
             next: page.next.to_string(),

@@ -1,6 +1,7 @@
 //! `/tunnel`, the WebSocket for sites that cannot use UDP.
 //!
-//! It needs no token, because a site proves who it is inside, just as it does on the peer port.
+//! The route needs no token, because a site authenticates inside the tunnel, just as it does on the
+//! peer port.
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;

@@ -50,7 +50,7 @@ pub(in crate::http) async fn txn(
     let outcome = ops.txn(&caller, txn, options).await?;
     let seen = outcome.value.seen.clone();
     let form = query.exact.form();
-    let text = ops.memory().render(outcome, move |outcome, to| {
+    let text = outcome.render(move |outcome, to| {
         let body = TxnOutcome {
             succeeded: outcome.failed.is_empty(),
             failed: outcome.failed.clone(),

@@ -8,7 +8,7 @@ use axum::response::Response;
 use http_body_util::BodyExt;
 
 use super::rig;
-use crate::ops::Ops;
+use crate::ops::{Ops, compute};
 use kvs_store::memory::Memory;
 
 const LARGE_BYTES_MIN: usize = 64 << 10;
@@ -82,16 +82,12 @@ async fn envelopes_and_pages_hold_the_memory_of_their_text_until_they_are_sent()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn work_on_large_content_leaves_the_reactor_thread() {
-    let ops = ops();
     let thread = || std::thread::current().id();
-    let here = {
-        let ops = Arc::clone(&ops);
-        tokio::task::spawn(async move {
-            let here = thread();
-            assert_eq!(ops.memory().compute(LARGE_BYTES_MIN - 1, thread).await, here);
-            assert_ne!(ops.memory().compute(LARGE_BYTES_MIN, thread).await, here);
-        })
-    };
+    let here = tokio::task::spawn(async move {
+        let here = thread();
+        assert_eq!(compute(LARGE_BYTES_MIN - 1, thread).await, here);
+        assert_ne!(compute(LARGE_BYTES_MIN, thread).await, here);
+    });
     here.await.unwrap();
 }
 

@@ -1,4 +1,5 @@
-//! Tests for `/sites`, for the reports that a hostile site may store, and for hiding internal keys.
+//! Tests for `/sites`, for the lost-write reports that a hostile site may store, and for hiding
+//! internal keys.
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! The sender of a request, and its rights to prefixes and to the node. `right` has those to a key.
+//! The sender of a request, and its rights to prefixes and to the node. `right` has the rights to a
+//! single key.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -30,7 +31,10 @@ pub(crate) struct Caller {
     pub(in crate::ops) is_node: bool,
     /// Set when authentication is disabled, and on the Unix socket.
     pub(super) may_do_anything: bool,
+    /// `auth.allow_anonymous_read`. Unlike the permissions from `--anonymous-scopes`, this also
+    /// applies to a client that has a token, and it does not satisfy [`Self::check_token`].
     pub(super) anyone_may_read: bool,
+    /// The same for `auth.allow_anonymous_write`.
     pub(super) anyone_may_write: bool,
     /// The `cas_enabled` of the node that the client has sent its request to.
     pub(super) cas_enabled: bool,

@@ -1,6 +1,7 @@
 //! Remembers which long-lived tokens are in use during their last week.
 //!
-//! Tokens are issued offline, so only the nodes that they are sent to know which ones matter.
+//! Tokens are issued offline, so there is no list of them. Only the nodes that receive a token know
+//! that it is still in use.
 
 use std::collections::BTreeMap;
 

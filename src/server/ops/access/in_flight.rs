@@ -1,5 +1,5 @@
-//! Counts each client's unfinished writes, so that a writer that falls behind rejects only those of
-//! the clients that crowd it.
+//! Counts each client's unfinished writes. When the store's writer is overloaded, it rejects writes
+//! only from the clients that have many in flight.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

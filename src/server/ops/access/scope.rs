@@ -1,4 +1,4 @@
-//! The entries of a token's `scope` claim (RFC 8693, section 4.2).
+//! A token's permissions, which are the entries of its `scope` claim (RFC 8693, section 4.2).
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! How a site's scope narrows the rights of its clients, both on the site and on its hub.
+//! How a site scope (the prefixes that a site may read or write) narrows the rights of the site's
+//! clients, both on the site and on its hub.
 
 use std::net::Ipv6Addr;
 use std::sync::Arc;

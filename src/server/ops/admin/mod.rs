@@ -1,4 +1,5 @@
-//! Administration: sync, mode, leaving, backups and token revocation here, `sites` and `voters` below.
+//! Administration: sync, mode, leaving, backups and token revocation. The submodules manage `sites`
+//! and `voters`.
 
 pub(super) mod sites;
 mod voters;

@@ -1,6 +1,6 @@
-//! The store and the quorum as the rest of `ops` has them: without any way to write a key.
+//! The handles to the store and the quorum that the rest of `ops` uses. They cannot write keys.
 //!
-//! Most methods only pass the call on, and are described where they lead.
+//! Most methods only delegate, and are documented on the method that they call.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -1,9 +1,9 @@
 //! Turns for clients that compete to swap one key, if they ask for them with `queue`.
 //!
 //! Of all the swaps that expect one version, only one can win. If every loser retried at once, the
-//! node would spend its time rejecting them. So after each win only one loser gets its rejection, with
-//! the version of that moment, and the others wait in line. The winner gets its response once the
-//! next swap has arrived, or it would always be first and win again.
+//! node would spend its time rejecting them. So after each win only one loser gets its rejection,
+//! with the key's current version, and the others wait in line. The winner's response is held until
+//! the next swap has arrived. Otherwise the winner would always be first and win again.
 //!
 //! Turns only delay responses. They reserve nothing, and any swap with the right version wins. A
 //! line exists only while swaps of its key are in progress, so the limits on connections and bodies

@@ -1,9 +1,11 @@
 //! Blocking queries.
 //!
-//! A request blocks until the result's index differs from the one that the client sent. A key's index
-//! is its timestamp. A list's is `counter << 32 | digest`, with a digest of its versions, since a late
-//! merge or a delete changes a list without raising its newest timestamp. The counter is the
-//! client's last one plus 1.
+//! A request blocks until the result's index differs from the one that the client sent. A key's
+//! index is its timestamp.
+//!
+//! A list's index is `counter << 32 | digest`. It needs a digest of the listed versions, because a
+//! late merge or a delete changes a list without raising its newest timestamp. The counter is the
+//! counter in the client's index, plus 1.
 
 use std::ops::Range;
 use std::sync::OnceLock;

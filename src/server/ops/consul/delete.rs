@@ -1,4 +1,4 @@
-//! Deleting every key that starts with a text. It is not atomic.
+//! Deleting every key that starts with a given string. It is not atomic.
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 

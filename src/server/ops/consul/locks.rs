@@ -1,9 +1,10 @@
 //! Freeing the keys of Consul sessions that have ended.
 //!
-//! A locked key names its session, but no session lists its keys. Instead, whoever reads a key
-//! whose session is not live frees it, and each node sweeps for those that nobody reads. So nothing
-//! has to be repaired after a crash. A key that has left the scope of its holder's site is freed in
-//! the same way.
+//! A locked key names its Consul session, but a session does not list its keys. Instead, a request
+//! that reads a locked key releases the lock if the session is no longer live. Each node also
+//! sweeps for such keys, in case nobody reads them. So nothing has to be repaired after a crash.
+//!
+//! A lock that a site's client holds is released in the same way if the key leaves the site scope.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

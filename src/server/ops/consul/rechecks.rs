@@ -1,7 +1,8 @@
-//! Equal blocking queries share their routine reads from the majority.
+//! Lets identical blocking queries share their periodic reads from a majority of the voters.
 //!
-//! One of them reads early, and if nothing has changed, the others sleep on. Otherwise each reads for
-//! itself when its time has come, so none depends on another to learn of a change or a cut.
+//! One query reads a little early. If that read confirms that nothing has changed, the other
+//! queries keep waiting. Otherwise each query makes its own read at the usual time, so no query
+//! depends on another to learn of a change or a partition.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};

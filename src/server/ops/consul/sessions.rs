@@ -1,9 +1,10 @@
 //! Consul sessions, made of single swaps.
 //!
-//! A session is a strong key that is first live, then ended for its lock delay, and then deleted.
+//! A Consul session is stored as a strong key. When the session ends, the key is marked as ended.
+//! It is deleted after the session's lock delay.
 //!
-//! The ids of one owner's sessions start alike, so they can be counted and listed as a range. A site
-//! counts as one owner there, because it can make up any `sub`.
+//! The ids of one owner's sessions share a prefix, so they can be counted and listed as a range.
+//! For this purpose a whole site counts as one owner, because a site can make up any `sub`.
 
 use std::sync::Arc;
 use std::time::Duration;

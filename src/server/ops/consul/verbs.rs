@@ -1,7 +1,8 @@
 //! Consul's writes. A PUT or DELETE is a transaction of one verb.
 //!
-//! The verbs are decided against the keys as they are read. The result is then stored on the
-//! condition that none of those keys has changed, and decided again if one has.
+//! The verbs are evaluated against the current values of their keys. The result is then stored on
+//! the condition that none of those keys has changed. If a key has changed, the verbs are evaluated
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -359,7 +360,7 @@ impl<'a> Plan<'a> {
             let change = |item: Item| item.to_change(Lifetime::Unbounded);
             written.into_iter().map(|(key, it)| (key, it.map_or(Change::Delete, change))).collect()
         };
-        let mut changes = ops.memory.compute(bytes, hash).await;
+        let mut changes = memory::compute(bytes, hash).await;
         // The size is only needed for reading.
         let stored_as = |uuid, timestamp| StoredAs { uuid, timestamp, size: 0 };
         let mut stored = BTreeMap::new();

@@ -1,13 +1,14 @@
 //! The commit watermark: a small `.witness` file that records the number of the database's last
 //! durable commit.
 //!
-//! RocksDB cannot tell a truncated or missing log from the end of a crash, and it accepts an older
-//! manifest. It would then start without the latest commits and report nothing. The watermark is
-//! only advanced to commits that are durable, so a database that is behind it has lost some. It is
-//! created before the database, so one without a watermark may have lost some too.
+//! RocksDB cannot tell a truncated or missing log from a log that ends where the process crashed,
+//! and it accepts an older manifest. It would then start without the latest commits and report
+//! nothing. The watermark is only advanced to commits that are durable, so a database that is
+//! behind it has lost commits. The watermark is created before the database, so a database without
+//! a watermark may have lost commits too.
 //!
 //! Each process uses a new file name, so that copying an old directory over this one does not
-//! overwrite it.
+//! overwrite the watermark.
 
 use std::fs::{self, File};
 use std::io;

@@ -1,7 +1,7 @@
 //! The commands that renew and rotate credentials.
 //!
-//! None of them restarts a node or needs a quorum, and none asks anything of a node's peers. So
-//! neither a failure nor a thief can stop them.
+//! None of them restarts a node or needs a quorum, and none asks anything of a node's peers. A
+//! failed or stolen node therefore cannot block these commands.
 
 use super::Planner;
 use crate::cluster::deploy::checks::{self, Host};
@@ -18,7 +18,7 @@ impl Host<'_> {
         let retired = self.files().keys().filter(|it| it.starts_with("keys/"));
         let retired = retired.filter(|it| !wanted.contains_key(*it)).map(|it| (it.clone(), None));
         let retired: Changes = retired.collect();
-        [self.lacks(wanted), retired].concat()
+        [self.files_to_update(wanted), retired].concat()
     }
 }
 
@@ -37,7 +37,7 @@ impl Planner<'_> {
     /// [`Self::install`], or one of them could be a thief.
     pub(super) fn install_secret(&mut self) {
         self.change(|host, keys| {
-            let changes = host.lacks(keys.secret_file());
+            let changes = host.files_to_update(keys.secret_file());
             let action = Action::Install { reloads: false };
             let call = Call::new(&host.node.name, action, "install the gossip key");
             (host.is_installed() && !changes.is_empty()).then_some(Call { changes, ..call })
@@ -59,7 +59,7 @@ impl Planner<'_> {
     }
 
     /// Returns the members in the inventory that may go on using their old credentials.
-    fn unconfirmed(&self) -> Vec<String> {
+    fn unconfirmed_members(&self) -> Vec<String> {
         let is_connected = |name: &str| self.situation.is_connected(name);
         // A member that is stopped here and connected all the same is running on another host.
         let mut all =
@@ -75,7 +75,7 @@ impl Planner<'_> {
         if !self.is_revoking {
             return;
         }
-        for name in self.unconfirmed() {
+        for name in self.unconfirmed_members() {
             self.warn(format!("{name} has not confirmed the change. {}", checks::if_gone(&name)));
             self.steps.push(Step::Miss(name));
         }
@@ -156,7 +156,7 @@ impl Planner<'_> {
 
     /// Only a theft is a reason to cut a member off.
     fn check_none_cut_off(&self) -> Result {
-        match self.unconfirmed().first() {
+        match self.unconfirmed_members().first() {
             Some(name) if !self.is_revoking => Err(refused(format!(
                 "a new CA would cut off {name}; bring it back first, or use renew-certs if you only \
                  need new certificates. {}",

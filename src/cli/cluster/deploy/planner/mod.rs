@@ -1,8 +1,11 @@
-//! Turns a situation into steps.
+//! Turns the operator's command and the state of the hosts into steps.
 //!
-//! This file has what all commands share: the look, the checks, and the claim that precedes any
-//! change. [`nodes`] has the commands that start and stop nodes, and [`credentials`] the others.
-//! No step depends on what an earlier run has done, so any command can be run again.
+//! All commands begin in this file. They inspect the hosts (the *look*) and run the checks. Before
+//! changing anything, they *claim* the hosts by recording the plan's id there, which makes an
+//! earlier command that is still running fail at its next step.
+//!
+//! [`nodes`] has the commands that start and stop nodes, and [`credentials`] has the other
+//! commands. No step depends on what an earlier run has done, so any command can be run again.
 
 mod credentials;
 mod nodes;
@@ -83,7 +86,7 @@ impl<'a> Planner<'a> {
             Command::ListAccess => self.steps = report::access(self.situation, &self.keys),
             Command::Backup => self.backup()?,
             _ => {
-                self.admit()?;
+                self.admit_hosts()?;
                 self.plan_changes()?;
             }
         }
@@ -210,7 +213,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Sorts the hosts by whether they have answered, and fails unless the command may go on.
-    fn admit(&mut self) -> Result {
+    fn admit_hosts(&mut self) -> Result {
         let command = self.order.command;
         let mut objections = Vec::new();
         for node in self.nodes() {
@@ -218,7 +221,7 @@ impl<'a> Planner<'a> {
             let why = match self.situation.facts.get(name) {
                 Some(Ok(facts)) => {
                     let host = Host::new(node, facts, &self.keys);
-                    let mut lines = self.unmet(&host);
+                    let mut lines = self.unmet_requirements(&host);
                     match host.objection(self.situation, &self.keys) {
                         Some(Objection::ToHost(why)) if self.is_revoking => {
                             self.skip(name, &why);
@@ -442,7 +445,7 @@ impl Host<'_> {
     }
 
     /// Returns those of the `wanted` files that the host lacks.
-    fn lacks(&self, wanted: Files) -> Changes {
+    fn files_to_update(&self, wanted: Files) -> Changes {
         let wanted = wanted.into_iter().filter(|(name, text)| self.files().get(name) != Some(text));
         wanted.map(|(name, text)| (name, Some(text))).collect()
     }

@@ -86,7 +86,7 @@ impl Host<'_> {
 
 impl<'a> Planner<'a> {
     /// Says why no node can be installed on the host.
-    pub(super) fn unmet(&self, host: &Host<'_>) -> Vec<String> {
+    pub(super) fn unmet_requirements(&self, host: &Host<'_>) -> Vec<String> {
         let Facts { problems, architecture, .. } = &host.facts;
         let mut unmet = problems.clone();
         if self.order.command.installs() && !self.situation.programs.contains_key(architecture) {
@@ -141,7 +141,7 @@ impl<'a> Planner<'a> {
         self.save(&text)?;
         let is_behind = |host: &Host<'_>| {
             !host.certificate_changes(&self.keys).is_empty()
-                || !host.lacks(self.keys.secret_file()).is_empty()
+                || !host.files_to_update(self.keys.secret_file()).is_empty()
                 || host.record.ledger.entries != self.keys.ledger.entries
                 || !host.facts.staged.is_empty()
         };
@@ -158,7 +158,7 @@ impl<'a> Planner<'a> {
         // must not have the secret, or the data of some other service there would pass for ours.
         self.change(|host, keys| {
             let mut call = host.with_release(situation, Action::Start, "start");
-            call.changes.extend(host.lacks(keys.secret_file()));
+            call.changes.extend(host.files_to_update(keys.secret_file()));
             Some(call).filter(|_| !host.facts.is_active)
         });
         let needs_update = |host: &Host<'_>| {
@@ -167,7 +167,7 @@ impl<'a> Planner<'a> {
                 || ((*is_active || program.is_some()) && host.missing_program(situation).is_some())
         };
         self.change(|host, _| {
-            let changes = host.lacks(host.settings(situation));
+            let changes = host.files_to_update(host.settings(situation));
             let call =
                 Call::new(&host.node.name, Action::Install { reloads: false }, "update the seeds");
             (!changes.is_empty() && !needs_update(host)).then_some(Call { changes, ..call })
@@ -498,7 +498,7 @@ impl<'a> Planner<'a> {
         self.change(|host, keys| {
             let text = format!("restore {}", backup.display());
             let mut call = host.with_release(situation, Action::Restore(backup.clone()), &text);
-            call.changes.extend(host.lacks(keys.secret_file()));
+            call.changes.extend(host.files_to_update(keys.secret_file()));
             Some(call).filter(|call| Some(&call.node) == first.as_ref())
         });
         self.start_and_update();

@@ -1,4 +1,5 @@
-//! An operator who does what a refusal says, and knows nothing else about the planner.
+//! Simulates an operator who follows the advice in each error message, and knows nothing else about
+//! the planner.
 
 use super::world::World;
 use crate::offline::token::make_keys;

@@ -1,4 +1,4 @@
-//! The planner against a model of the hosts, which checks the rules at every step.
+//! Tests the planner against a model of the hosts, which checks the rules at every step.
 
 mod advice;
 mod world;

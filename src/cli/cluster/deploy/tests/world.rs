@@ -1,7 +1,7 @@
 //! A model of hosts and operators, which carries out plans one call at a time.
 //!
-//! It judges by the hosts' files alone, and knows nothing of ledgers. `tests/e2e/deploy/standins`
-//! does the same with the script and real nodes.
+//! The model checks only the hosts' files, and knows nothing of ledgers.
+//! `tests/e2e/deploy/standins` does the same with the script and real nodes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

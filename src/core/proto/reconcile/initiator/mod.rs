@@ -1,4 +1,4 @@
-//! The side that drives a session; see [`reconcile`](super).
+//! The side that drives a sync session; see [`reconcile`](super).
 //!
 //! The initiator keeps a stack of unresolved differences. Each step either turns the topmost tasks
 //! into a request or returns records to merge.
