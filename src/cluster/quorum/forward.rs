@@ -252,7 +252,7 @@ impl QuorumShared {
                     }
                     RpcMessage::Health(health) => *peer.health.lock() = health,
                     RpcMessage::CatchUp(register, ballot) => {
-                        self.catch_up_with(peer, register, ballot)
+                        self.catch_up_with(peer, register, ballot);
                     }
                     RpcMessage::Call { number, .. } if running.len() >= RPCS_MAX => {
                         peer.enqueue(&RpcMessage::Reply(number, RpcReply::Declined));

@@ -1,7 +1,7 @@
 //! Lists of strong keys.
 //!
 //! Reading every register from the quorum would make lists slow, so a list uses this node's replica
-//! where it can, much as Raft's ReadIndex does:
+//! where it can, much as Raft's `ReadIndex` does:
 //!
 //! 1. The node asks a majority of the voters how many writes they have accepted in each register.
 //! 2. If the replica has seen as many writes in a register, the node reads it from the replica.
@@ -26,7 +26,7 @@ use kvs_core::model::{Key, TextPrefix};
 use kvs_core::proto::quorum::{
     ConfigId, Register, RequestKind, VoterConfig, VoterReply, VoterRequest,
 };
-use kvs_store::{Duty, Entry, QuorumView, ReplicaPage, Selection, Store};
+use kvs_store::{Duty, Entry, QuorumView, ReplicaPage, Selection};
 
 /// A replica that is behind in more registers is not worth using. Most of those would be read in
 /// vain, because they have no key under the prefix.
@@ -91,12 +91,9 @@ impl QuorumShared {
             let (config, prefix, skipped) = (config.clone(), prefix.clone(), skipped.clone());
             async move {
                 let (after, now) = (after?, self.latest_clock(&config));
-                let read = move |store: &Store| {
-                    let range = (&prefix, after.as_ref());
-                    (store.votes().list_replica(&config, range, &skipped, now), config)
-                };
-                let (ReplicaPage { values, doubtful, next }, config) =
-                    self.store.blocking(read).await;
+                let range = (&prefix, after.as_ref());
+                let ReplicaPage { values, doubtful, next } =
+                    self.store.votes().list_replica(&config, range, &skipped, now).await;
                 let select = |key| (config.register(&key), Selection::Key(key));
                 let reads = self.read_all(doubtful.into_iter().map(select).collect());
                 Some((stream::iter([Ok(values)]).chain(reads), next.map(Some)))

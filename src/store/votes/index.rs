@@ -176,9 +176,8 @@ impl Votes<'_> {
     }
 
     /// Reads the next keys under `prefix` from this node's replica, except for those in the
-    /// `skipped` registers. This blocks.
-    #[must_use]
-    pub fn list_replica(
+    /// `skipped` registers.
+    pub async fn list_replica(
         self,
         config: &VoterConfig,
         (prefix, after): (&TextPrefix, Option<&Key>),
@@ -191,7 +190,9 @@ impl Votes<'_> {
             ReplicaPage { next, values: Vec::with_capacity(keys.len()), doubtful: Vec::new() };
         let mut bytes = 0;
         for (key, register) in keys.into_iter().filter(|(_, it)| !skipped.contains(it)) {
-            match self.store.record_now(&key) {
+            // Small records are read on this thread, as for a get, so let other tasks run in between.
+            tokio::task::coop::consume_budget().await;
+            match self.store.record(&key).await {
                 Ok(None) => {}
                 Ok(Some(Record { header, body }))
                     if header.dot.actor == config.actor(register) && header.is_live(now) =>

@@ -84,6 +84,9 @@ impl CommittedVotes {
 
     /// Returns the number of accepted writes in each register that has changed `since` a position.
     fn counts(&self, since: u64) -> Vec<(Register, u64)> {
+        if since >= self.position {
+            return Vec::new();
+        }
         let changed = Register::for_keys().zip(&self.changed_at).filter(|(_, at)| **at > since);
         changed.filter_map(|(it, _)| Some((it, self.all.get(&it)?.head.count()))).collect()
     }

@@ -7,6 +7,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
 use super::open::{BUFFERED_MARKERS_MAX, LOG_BYTES_MAX};
 use super::{Arc, Changes, Engine, Family, Path, Rocks, StorageError};
+use crate::engine::ScanStep;
 
 /// The total size of the write-ahead logs in `dir`.
 fn log_bytes(dir: &Path) -> u64 {

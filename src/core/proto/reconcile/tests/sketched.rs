@@ -30,7 +30,7 @@ proptest! {
         blocks_max in prop::sample::select(vec![6, 60]),
     ) {
         let (mut a, mut b) = sides(same, &differing);
-        let differs = |(key, record): &(&Key, &Record)| a.records.get(key) != Some(record);
+        let differs = |(key, record): &(&Key, &Record)| a.records.get(*key) != Some(record);
         let theirs = b.records.iter().filter(differs).count() as u64;
         let traffic = session(&mut a, &mut b, SessionLimits { blocks_max, ..SKETCHED });
         prop_assert_eq!(&a.records, &b.records);
