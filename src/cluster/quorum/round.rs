@@ -33,8 +33,8 @@ const ATTEMPTS_PER_TIMEOUT_MIN: u32 = 12;
 /// for a moment.
 const PATIENCE_ATTEMPTS: u32 = 3;
 const PATIENCE_MIN: Duration = Duration::from_millis(25);
-/// It also allows for this many commits like its own: an accept and the publishing, each of which may
-/// have to wait for another.
+/// It also allows for this many commits: an accept and the publishing, each of which may have to
+/// wait for another.
 const PATIENCE_COMMITS: u32 = 4;
 
 const VOTES_LOST: &str = "the voters have lost strong writes that were acknowledged, probably because \
@@ -513,11 +513,9 @@ impl QuorumShared {
         PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time(config))
     }
 
-    /// Taking over from a proposer gains nothing while this node's disk is just as slow.
+    /// Taking over from a proposer gains nothing if this node would have to wait for slow disks too.
     fn patience_with_proposer(&self, config: &VoterConfig) -> Duration {
-        let (patience, disk) = (self.patience(config), self.store.disk());
-        let commits = PATIENCE_COMMITS * disk.commit_time();
-        if commits > patience && disk.busy_for() < self.timeout / 2 { commits } else { patience }
+        self.patience(config).max(PATIENCE_COMMITS * self.majority_commit_time(config))
     }
 
     fn prompt_voters(&self, config: &VoterConfig) -> Vec<Seat> {

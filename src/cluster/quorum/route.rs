@@ -16,6 +16,7 @@ use kvs_core::proto::quorum::VoterConfig;
 use kvs_store::{Duty, Obstacle, QuorumView, Unfit};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
+const COMMIT_TIME_STEP: Duration = Duration::from_millis(200);
 
 /// What a voter can do for strong requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,12 +27,26 @@ pub(super) struct VoterHealth {
     pub(super) reaches_majority: bool,
     /// It is connected to a majority that can vote, and has room to publish writes.
     pub(super) can_decide: bool,
+    /// How long its disk takes for a commit.
+    commit_time: Duration,
 }
 
 impl VoterHealth {
     /// This holds until a voter says otherwise, which one of 0.2.0 never does.
-    pub(super) const ASSUMED: Self =
-        Self { can_vote: true, reaches_majority: true, can_decide: true };
+    pub(super) const ASSUMED: Self = Self {
+        can_vote: true,
+        reaches_majority: true,
+        can_decide: true,
+        commit_time: Duration::ZERO,
+    };
+}
+
+/// Rounds up to a whole step, so that small changes need no message. A good disk counts as zero.
+fn round_commit_time(time: Duration) -> Duration {
+    if time < COMMIT_TIME_STEP {
+        return Duration::ZERO;
+    }
+    COMMIT_TIME_STEP.mul_f64(time.div_duration_f64(COMMIT_TIME_STEP).floor() + 1.0)
 }
 
 impl Quorum {
@@ -87,12 +102,27 @@ impl QuorumShared {
         let can_vote = view.votes(self.id)
             && matches!(fitness, Ok(()) | Err(Unfit::Storage(Obstacle::Low { .. })));
         VoterHealth {
+            commit_time: round_commit_time(self.store.disk().commit_time().min(self.timeout)),
             can_vote,
             reaches_majority: self.has_majority(&view.config, |_| true),
             can_decide: can_vote
                 && fitness.is_ok()
                 && self.has_majority(&view.config, |it| it.can_vote),
         }
+    }
+
+    /// How long a commit takes on the fastest majority that includes this voter. A disk that hangs
+    /// is not worth waiting for, so it counts as zero.
+    pub(super) fn majority_commit_time(&self, config: &VoterConfig) -> Duration {
+        let (disk, limit) = (self.store.disk(), self.timeout / 2);
+        if disk.busy_for() >= limit {
+            return Duration::ZERO;
+        }
+        let mut others: Vec<_> =
+            self.voter_peers(config).map(|peer| peer.health.lock().commit_time).collect();
+        others.sort_unstable();
+        others.truncate(config.needed() - 1);
+        others.into_iter().filter(|it| *it < limit).fold(disk.commit_time(), Duration::max)
     }
 
     fn has_route(&self, config: &VoterConfig) -> bool {
@@ -121,8 +151,11 @@ impl QuorumShared {
 
     /// Tells a peer of each change in this voter's health.
     pub(super) async fn run_health_sender(&self, peer: &Peer) -> Infallible {
+        if peer.channel.is_legacy {
+            return std::future::pending().await;
+        }
         let mut told = VoterHealth::ASSUMED;
-        while !peer.channel.is_legacy {
+        loop {
             let view = self.store.votes().view();
             let health = self.health(&view);
             let is_news = health != told && view.config.seat(self.id).is_some();
@@ -133,6 +166,5 @@ impl QuorumShared {
             let pause = if told == VoterHealth::ASSUMED { CHECK_EVERY } else { CHECK_EVERY / 4 };
             self.clock.tick(pause).await;
         }
-        std::future::pending().await
     }
 }

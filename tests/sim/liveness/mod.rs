@@ -407,6 +407,20 @@ fn slow_disks_on_all_voters_only_make_writes_slow() {
 }
 
 #[test]
+fn a_fast_voter_does_not_interrupt_a_slow_majority() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        let keys = run.write_through_each_member().await;
+        // The other clients keep the disks busy, so that each commit waits for another.
+        (1..run.members()).for_each(|slot| run.inject(slot, Fault::SlowSync(11 * SECOND / 10)));
+        run.pass(GRACE).await;
+        for key in keys {
+            run.demand_at_once(0, "PUT", &format!("/kv/{key}")).await;
+        }
+    });
+}
+
+#[test]
 fn a_node_that_cannot_read_passes_no_health_check() {
     play_shared(Fault::UnreadableDisk);
 }
