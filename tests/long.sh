@@ -38,8 +38,7 @@
 #               site behind, and rolls back. Builds that release, unless KVS_TEST_OLD_BIN names it.
 #   record      Writes this version's fixtures to tests/fixtures. Run it once for each release.
 #   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_SEEDS (1) seeds.
-#   outside     Tests a release build with third-party clients, behind the sample proxies, in a
-#               container and with few file descriptors.
+#   outside     Tests a release build with curl and Java, behind nginx, and behind the sample Caddyfile.
 #   containers  Tests a release build's image and Compose file in Docker, and its Debian
 #               package under systemd. Requires root, docker.io and docker-compose. If
 #               KVS_TEST_OLD_BIN is the binary of 0.1.0, it also upgrades from that and rolls back.
@@ -363,10 +362,9 @@ run_fuzz() {
 }
 
 run_outside() {
-    PATH=$kvs_tools/bin:$PATH
     build_release || return 1
-    tests/e2e/run.sh "$release" &&
-        tests/e2e/proxies.sh "$release"
+    prepare_pytest
+    tests/e2e/pytest.sh "$release" outside
 }
 
 run_containers() {

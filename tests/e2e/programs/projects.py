@@ -7,8 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from rig import ENVIRONMENT, binary
+from rig.skipping import skip
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
@@ -27,12 +27,6 @@ OFFLINE = {
     "npm_config_offline": "true",
     "GOPROXY": "off",
 }
-
-
-def skip(what, why):
-    with open(os.environ.get("KVS_TEST_SKIPPED", os.devnull), "a") as skipped:
-        print(f"{what}: {why}", file=skipped)
-    pytest.skip(f"{what}: {why}")
 
 
 def rust_example(name):

@@ -12,8 +12,9 @@ from urllib.parse import quote
 import pytest
 from callers import Program
 from faults import Proxy
-from projects import ROOT, SUFFIXES, TOOLS, rust_example, skip
+from projects import ROOT, SUFFIXES, TOOLS, rust_example
 from rig import Cluster, Uplink, eventually
+from rig.skipping import skip
 
 FAULTS = {
     "killed": lambda node: node.kill(),

@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 from faults import Proxy
-from projects import skip
 from rig import PATIENCE, Cluster, eventually, free_port, request
+from rig.skipping import skip
 
 APP = """
 import json, kvs_client

@@ -16,9 +16,9 @@ from uuid import UUID
 import pytest
 from callers import LIBRARIES, start_caller, version_of
 from faults import Proxy
-from projects import skip
 from rig import PATIENCE, Cluster, eventually
 from rig.nodes import Response
+from rig.skipping import skip
 
 UNKNOWN = {"error": "outcome_unknown"}
 # Seconds after which the command line gives up on a silent node and uses the next one.

@@ -1,4 +1,4 @@
-"""Real kvs nodes on loopback for the tests of the page and of programs written for Consul.
+"""Real kvs nodes on loopback for the tests of the page, the clients and third-party programs.
 
 All UDP between the nodes passes through a relay, so a node can be cut off without root.
 """
@@ -93,8 +93,9 @@ class Node(BaseNode):
         eventually(f"{self.name} listens", lambda: self.get("/health/live").status == 200)
         return self
 
-    def use_tls(self):
-        self.cluster.kvs("cert", "node", "--dir", ".", "--force", "--host", "127.0.0.1", self.name)
+    def use_tls(self, *names):
+        hosts = [f"--host={host}" for host in ["127.0.0.1", *names]]
+        self.cluster.kvs("cert", "node", "--dir", ".", "--force", *hosts, self.name)
         self.settings["http.tls.cert"] = f"{self.name}.pem"
         self.settings["http.tls.key"] = f"{self.name}-key.pem"
         self.tls = ssl.create_default_context(cafile=self.cluster.home / "ca.pem")
@@ -204,6 +205,18 @@ class Cluster(BaseCluster):
         del site.settings["node.name"]
         site.environment["KVS_JOIN"] = join
         return site.start()
+
+    def start_server(self, command, port, env=None):
+        """Starts another program, such as a proxy, and waits until it listens on `port`."""
+        with open(self.home / f"{command[0]}.log", "a") as log:
+            process = self.spawn(command, env, stdout=log, stderr=log)
+
+        def listens():
+            assert process.poll() is None, Path(log.name).read_text()
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", port)) == 0
+
+        eventually(f"{command[0]} listens", listens)
 
     def add_unused_sites(self, count):
         for number in range(count):

@@ -135,6 +135,7 @@ async fn many_large_bodies_at_once_stay_within_their_budget() {
         let read = node.client.get(&format!("/kv/{number}")).await;
         let expected = if *status == 201 { 200 } else { 404 };
         assert_eq!(read.status, expected, "acknowledged or not there at all");
+        assert!(read.status == 404 || read.body == value, "value {number} is corrupt");
     }
 }
 

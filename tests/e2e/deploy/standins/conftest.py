@@ -1,4 +1,3 @@
-import os
 import shutil
 import subprocess
 
@@ -7,26 +6,21 @@ import pytest
 pytest.register_assert_rewrite("world")
 
 from rig import binary
+from rig.skipping import skip
 from world import NETWORK, UNSHARE, World
-
-
-def skip(why):
-    what = "deploy/cluster.sh with stand-ins"
-    with open(os.environ.get("KVS_TEST_SKIPPED", os.devnull), "a") as skipped:
-        print(f"{what}: {why}", file=skipped)
-    pytest.skip(f"{what}: {why}")
 
 
 @pytest.fixture(scope="session")
 def program(tmp_path_factory):
     """The binary without its symbols, because the script hashes and copies it."""
+    what = "deploy/cluster.sh with stand-ins"
     for tool in ["unshare", "nsenter", "ip", "ss", "curl", "strip"]:
         if not shutil.which(tool):
-            skip(f"{tool} is not installed")
+            skip(what, f"{tool} is not installed")
     probe = [*UNSHARE, "sh", "-ec", f"{NETWORK}; ip link add one type veth peer name two"]
     tried = subprocess.run(probe, capture_output=True, text=True)
     if tried.returncode != 0:
-        skip(f"cannot create namespaces with a bridge: {tried.stderr.strip()}")
+        skip(what, f"cannot create namespaces with a bridge: {tried.stderr.strip()}")
     stripped = tmp_path_factory.mktemp("program") / "kvs"
     subprocess.run(["strip", "-o", stripped, binary()], check=True)
     yield stripped

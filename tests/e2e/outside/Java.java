@@ -1,4 +1,4 @@
-// Runs the client scenario with java.net.http. Usage: java Java.java URL FRONTEND
+// Runs the client scenario with java.net.http. Usage: java Java.java URL_OF_A_NEW_KEY
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
@@ -32,8 +32,7 @@ public class Java {
     }
 
     public static void main(String[] arguments) throws Exception {
-        var key = arguments[0] + "/kv/outside/java-" + arguments[1];
-        send("DELETE", key, null);
+        var key = arguments[0];
         // This client sends `Upgrade: h2c` with its first request.
         var answer = send("PUT", key, "{\"a\": 1}\n", "Content-Type", "application/json");
         check(answer.statusCode() == 201, "a put creates the key", answer);

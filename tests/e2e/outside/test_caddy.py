@@ -1,0 +1,144 @@
+"""The sample Caddy configuration, in front of three nodes that use HTTPS and tokens."""
+
+import json
+import re
+import ssl
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from http.client import HTTPSConnection
+from pathlib import Path
+
+import pytest
+from rig import PATIENCE, Cluster, eventually, free_port
+from rig.nodes import Response
+from rig.skipping import skip
+
+PATH = "deploy/examples/proxy/Caddyfile"
+SAMPLE = Path(__file__).parents[3].joinpath(PATH).read_text()
+
+
+class Caddy:
+    """Runs the sample with the addresses of `cluster`, and verifies the nodes with the file `ca`."""
+
+    def __init__(self, cluster, ca="ca.pem"):
+        self.cluster, self.port, home = cluster, free_port(), cluster.home
+        self.url = f"https://localhost:{self.port}"
+        # This stands in for the public CA that signs the proxy's own certificate.
+        cluster.kvs("cert", "ca", "--dir", "public")
+        cluster.kvs("cert", "node", "--dir", "public", "--host", "localhost", "proxy")
+        self.tls = ssl.create_default_context(cafile=home / "public/ca.pem")
+        server = f"{self.url} {{\nbind 127.0.0.1\ntls public/proxy.pem public/proxy-key.pem"
+        text = SAMPLE.replace("kvs.example.org {", server).replace("/etc/caddy/kvs-ca.pem", ca)
+        text = re.sub(r"10\.0\.0\.(\d):8080", lambda n: cluster.nodes[int(n[1]) - 1].address, text)
+        # On a busy machine, Caddy must not take a slow node for dead, or notice a dead node late.
+        text = re.sub(r"health_timeout \S+", f"health_timeout {PATIENCE}s", text)
+        text = re.sub(r"health_interval \S+", "health_interval 500ms", text)
+        (home / "Caddyfile").write_text("{\nadmin off\nauto_https off\n}\n" + text)
+        homes = dict.fromkeys(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"], str(home))
+        cluster.start_server(["caddy", "run"], self.port, homes)
+
+    @contextmanager
+    def open(self, method, path, body=None, headers=None, source="127.0.0.1"):
+        usual = {"authorization": f"Bearer {self.cluster.admin}"} if self.cluster.admin else {}
+        options = {"context": self.tls, "timeout": PATIENCE, "source_address": (source, 0)}
+        with closing(HTTPSConnection("localhost", self.port, **options)) as connection:
+            connection.request(method, path, body, {**usual, **(headers or {})})
+            yield connection.getresponse()
+
+    def request(self, *arguments, **options):
+        with self.open(*arguments, **options) as response:
+            return Response(response.status, response.read(), response.headers)
+
+    def put(self, path, body):
+        return self.request("PUT", path, body, {"content-type": "application/json"}).status
+
+
+@pytest.fixture
+def cluster():
+    if "adapt" not in subprocess.getoutput("caddy help"):
+        skip(PATH, "Caddy 2 is not installed")
+    with Cluster("n1", "n2", "n3", tokens=True) as cluster:
+        for node in cluster.nodes:
+            node.use_tls("kvs.example.org")
+        cluster.start()
+        yield cluster
+
+
+@pytest.fixture
+def caddy(cluster):
+    caddy = Caddy(cluster)
+    eventually("Caddy forwards", lambda: caddy.request("GET", "/health/ready").status == 200)
+    return caddy
+
+
+def test_nothing_is_forwarded_to_a_node_from_another_ca(cluster):
+    # The nodes' certificates have the right name, so only the CA is wrong.
+    assert Caddy(cluster, ca="public/ca.pem").request("GET", "/health/live").status in (502, 503)
+
+
+def test_a_request_needs_a_token(caddy):
+    caddy.cluster.admin = ""
+    assert caddy.request("GET", "/kv/doc").status == 401
+
+
+def test_an_etag_works_in_a_conditional_write(caddy):
+    # Caddy would not compress a short value.
+    assert caddy.put("/kv/doc", json.dumps("x" * 2000)) == 201
+    tag = caddy.request("GET", "/kv/doc", headers={"accept-encoding": "gzip"}).headers["etag"]
+    assert caddy.request("PUT", "/kv/doc", "2", {"if-match": tag}).status == 200
+
+
+def test_no_increment_from_eight_addresses_is_lost(caddy):
+    def swap(source):
+        found = caddy.request("GET", "/cas/counter", source=source).json()
+        body = json.dumps({"expected": {"uuid": found["uuid"]}, "data": found["data"] + 1})
+        return caddy.request("POST", "/cas/counter", body, source=source).status == 200
+
+    def increment(source):
+        for _ in range(8):
+            eventually(f"a swap from {source} succeeds", lambda: swap(source))
+
+    assert caddy.put("/kv/counter", "0") == 201
+    for node in caddy.cluster.nodes:
+        node.reads("counter", "0")
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(increment, [f"127.0.0.{n}" for n in range(11, 19)]))
+    assert caddy.request("GET", "/kv/counter").json() == 64
+
+
+def test_watch_events_are_not_buffered(caddy):
+    with caddy.open("GET", "/watch/live/") as events:
+        assert caddy.put("/kv/live/a", "1") == 201
+        eventually("the event arrives", lambda: b"live/a" in events.readline())
+
+
+def test_a_site_syncs(caddy):
+    cluster = caddy.cluster
+    assert caddy.put("/kv/doc", "1") == 201
+    access = ["--url", caddy.url, "--ca", "public/ca.pem", "--token", cluster.admin]
+    join = cluster.kvs(*access, "site", "add", "shop", "--read", "doc", "--hub", caddy.url)
+    cluster.start_site("shop", join).reads("doc", "1")
+
+
+def test_retries_last_until_the_next_health_check():
+    seconds = lambda setting: int(re.search(rf"{setting} (\d+)s", SAMPLE)[1])
+    assert seconds("lb_try_duration") > seconds("health_interval")
+
+
+def test_the_last_node_serves_all_but_strong_keys(caddy):
+    first, second, last = caddy.cluster.nodes
+    assert caddy.put("/kv/doc", "1") == 201
+    eventually("a strong write succeeds", lambda: caddy.put("/kv/strong/a", "1") in (200, 201))
+    last.reads("doc", "1")
+    second.kill()
+    first.kill()
+    written = 0
+    for _ in range(50):
+        assert caddy.request("GET", "/kv/doc").body == b"1"
+        written += caddy.put("/kv/after", "1") in (200, 201)
+    # A write may meet a kept connection to a node that has died.
+    assert written >= 45
+    for _ in range(2):
+        assert caddy.request("GET", "/kv/strong/a").status == 503
+        assert caddy.request("GET", "/kv/doc").status == 200, "one client's error failed another"
