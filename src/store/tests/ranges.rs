@@ -169,6 +169,8 @@ async fn a_scan_skips_tombstones_and_keeps_its_snapshot_while_keys_change() {
                 store.write(delete(&name)).await.unwrap();
             }
         }
+        // Until its first sweep, a store does not know whether dead records could revive.
+        while store.maintenance().sweep().await.unwrap().more {}
         // A value moves after the scan has begun, so the Merkle tree no longer leads to it.
         let visit = move |found: &mut Vec<String>, key: Key, _| {
             for write in
