@@ -4,6 +4,10 @@
 # shellcheck source=deploy/release/prepare.sh
 . deploy/release/prepare.sh
 
+# These runs take long enough to repay full optimisation. Unlike "off" in Cargo.toml, "false" lets
+# rustc optimise across the codegen units of a crate.
+export CARGO_PROFILE_DEV_LTO=false
+
 # extract_optional PACKAGE FILE OPTION: copies one program from a package into $kvs_tools,
 # if it runs with OPTION. Installing the package could start a server, and CI's result must
 # not depend on another version that happens to be on the PATH.
@@ -29,7 +33,7 @@ prepare_ci_tools() {
     install_optional golang-go go
     install_optional nodejs node
     install_optional npm npm
-    install_optional python3-venv python3
+    python3 -c 'import ensurepip' 2>/dev/null || install_optional python3-venv
     extract_optional shellcheck usr/bin/shellcheck --version
     extract_optional prometheus usr/bin/promtool --version
     extract_optional nginx usr/sbin/nginx -v
