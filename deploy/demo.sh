@@ -151,7 +151,7 @@ heartbeat() {
 build() {
     local beat status=0
     step "Building kvs (a debug build; to deploy or measure it, run: cargo build --release)"
-    say "The first build takes 10 to 15 minutes on two cores."
+    say "The first build takes 7 to 15 minutes on two cores."
     heartbeat &
     beat=$!
     # With a test among its targets, cargo builds the dependencies so that the tests can reuse them.
