@@ -30,7 +30,7 @@ pub(super) struct Status {
     pub cloned_key: Option<SiteKey>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub faults: Option<Vec<SiteFault>>,
-    /// The key that the site last came with, and the [`SiteRecord::hubs`] that it was given then.
+    /// The key that the site last came with, and the hubs that it was given then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<(SiteKey, Vec<HubAddress>)>,
     /// If the hub has crashed under the site, a time by which it had. `heard_at` may be hours older.
