@@ -551,7 +551,8 @@ def test_a_dead_voter_is_replaced_with_two_commands(world, removes_first):
         world.must("up", f"remove {dead} --dead")
     assert new.voters() == [host.name for host in [*others, new]]
     assert new.get("strong/value") == "kept"
-    world.must("status")
+    # Another member can learn of the removal a moment after the command has ended.
+    eventually("status finds nothing wrong", lambda: world.cluster("status").status == 0)
 
 
 def test_the_runbook_replaces_lost_keys_although_a_login_script_prints(world):
