@@ -487,12 +487,6 @@ impl QuorumShared {
         }
     }
 
-    /// Whether another voter reaches a working majority, while this node does not.
-    fn needs_detour(&self, config: &VoterConfig) -> bool {
-        !self.has_majority(config, |it| it.can_vote)
-            && self.count_peers(config, |it| it.can_decide) > 0
-    }
-
     /// Whether a majority would be much faster without this node's disk. If all disks are slow,
     /// stepping aside would only throw away the work that has been done.
     fn is_outpaced(&self, config: &VoterConfig) -> bool {

@@ -5,6 +5,7 @@
 //! safety.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -17,6 +18,9 @@ use kvs_store::{Duty, Obstacle, QuorumView, Unfit};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const COMMIT_TIME_STEP: Duration = Duration::from_millis(200);
+/// A link or a disk is slow if it takes this share of the timeout. A write has up to four steps, and
+/// each of them may have to wait for another write's.
+const SLOW_DIVISOR: u32 = 10;
 
 /// What a voter can do for strong requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +33,8 @@ pub(super) struct VoterHealth {
     pub(super) can_decide: bool,
     /// How long its disk takes for a commit.
     commit_time: Duration,
+    /// How many voters it reaches only over a slow link, or not at all.
+    bad_links: usize,
 }
 
 impl VoterHealth {
@@ -38,6 +44,7 @@ impl VoterHealth {
         reaches_majority: true,
         can_decide: true,
         commit_time: Duration::ZERO,
+        bad_links: 0,
     };
 }
 
@@ -77,14 +84,42 @@ impl Quorum {
 }
 
 impl QuorumShared {
-    /// Counts the other voters that are connected and answering, and whose health `matches`.
-    pub(super) fn count_peers(
-        &self,
-        config: &VoterConfig,
-        matches: fn(VoterHealth) -> bool,
-    ) -> usize {
-        let answering = self.voter_peers(config).filter(|peer| !peer.is_silent.load(Relaxed));
-        answering.filter(|peer| matches(*peer.health.lock())).count()
+    /// Returns the other voters that are connected and answer their heartbeats.
+    fn answering_peers(&self, config: &VoterConfig) -> impl Iterator<Item = Arc<Peer>> {
+        self.voter_peers(config).filter(|peer| !peer.is_silent.load(Relaxed))
+    }
+
+    /// Counts the answering voters whose health `matches`.
+    fn count_peers(&self, config: &VoterConfig, matches: fn(VoterHealth) -> bool) -> usize {
+        self.answering_peers(config).filter(|peer| matches(*peer.health.lock())).count()
+    }
+
+    /// Returns the health of the answering voters whose link and disk are both fast.
+    fn fast_peers(&self, config: &VoterConfig) -> impl Iterator<Item = VoterHealth> {
+        let (now, limit) = (self.clock.instant(), self.timeout / SLOW_DIVISOR);
+        self.answering_peers(config)
+            .filter(move |peer| peer.channel.delay(now) < limit)
+            .map(|peer| *peer.health.lock())
+            .filter(move |health| health.can_vote && health.commit_time < limit)
+    }
+
+    fn count_bad_links(&self, config: &VoterConfig) -> usize {
+        let limit = self.timeout / SLOW_DIVISOR;
+        let good = self.answering_peers(config).filter(|peer| peer.channel.round_trip() < limit);
+        config.voters.len().saturating_sub(1 + good.count())
+    }
+
+    /// Whether this voter's own majority is missing or slow, and another voter is better connected.
+    pub(super) fn needs_detour(&self, config: &VoterConfig) -> bool {
+        if !self.has_majority(config, |it| it.can_vote) {
+            return self.count_peers(config, |it| it.can_decide) > 0;
+        }
+        if 1 + self.fast_peers(config).count() >= config.needed() {
+            return false;
+        }
+        // A slow disk is slow for every proposer, so only better links can make a detour faster.
+        let bad_links = self.count_bad_links(config);
+        self.fast_peers(config).any(|it| it.can_decide && it.bad_links < bad_links)
     }
 
     /// Whether this node is a voter, and makes a majority with the peers whose health `matches`.
@@ -103,6 +138,7 @@ impl QuorumShared {
             && matches!(fitness, Ok(()) | Err(Unfit::Storage(Obstacle::Low { .. })));
         VoterHealth {
             commit_time: round_commit_time(self.store.disk().commit_time().min(self.timeout)),
+            bad_links: self.count_bad_links(&view.config),
             can_vote,
             reaches_majority: self.has_majority(&view.config, |_| true),
             can_decide: can_vote

@@ -420,6 +420,34 @@ fn a_fast_voter_does_not_interrupt_a_slow_majority() {
     });
 }
 
+/// Node 0 reaches just two of the other four voters, and one of those is slow.
+fn play_detour(fault: Fault) {
+    const FIVE_VOTERS: u64 = 2_549_410_142;
+    in_virtual_time(1, async {
+        let mut run = Run::found(FIVE_VOTERS).await;
+        assert_eq!(run.voters, 5);
+        let keys = run.write_through_each_member().await;
+        run.inject(0, Fault::Cut { to: 0b11000, from: 0b11000 });
+        run.inject(1, fault);
+        run.pass(GRACE).await;
+        for key in keys {
+            run.demand_at_once(0, "PUT", &format!("/kv/{key}")).await;
+            run.demand_at_once(0, "GET", &format!("/kv/{key}")).await;
+        }
+        run.demand_at_once(0, "GET", "/scan/strong/probes?consistency=quorum").await;
+    });
+}
+
+#[test]
+fn a_voter_takes_a_detour_around_a_slow_disk() {
+    play_detour(Fault::SlowSync(3 * SECOND));
+}
+
+#[test]
+fn a_voter_takes_a_detour_around_a_slow_link() {
+    play_detour(Fault::Far(3 * SECOND));
+}
+
 #[test]
 fn a_node_that_cannot_read_passes_no_health_check() {
     play_shared(Fault::UnreadableDisk);
