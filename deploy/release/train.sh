@@ -125,9 +125,11 @@ for node in n1 n2 n3; do
     mix "$node" "mixed/$node/$some"
     mix "$node" "strong/$node/$some"
     send "$node" GET "/scan/app?values=true&limit=${few}0"
+    send "$node" PUT "/kv/strong/listed/$few" "$value"
+    # curl does not send the part after the #.
+    send "$node" GET "/scan/strong/listed?values=true&consistency=quorum#$some"
     send "$node" GET "/ls/app?limit=${few}0"
     send "$node" GET "/history/app/$some"
-    # curl does not send the part after the #.
     send "$node" POST "/txn#$some" "{\"success\":[{\"put\":{\"key\":\"$node\",\"data\":$value}}]}"
 done
 for node in n1 n2 n3; do stop "$node"; done
