@@ -1,9 +1,13 @@
 #!/usr/bin/env bash
-# Runs the tests that are too slow for CI. Defaults are in parentheses.
+# Runs the tests that are too slow for CI.
 #
 #   tests/long.sh SUITE [ARGUMENT ...]
 #
-#   sim         Simulates clusters on all cores for KVS_SIM_SEEDS (5000) seeds or KVS_SIM_MINUTES,
+#   release [--status | SUITE ...]
+#               Runs each check of a release that has not yet passed on the present code, and prints
+#               every check's result, commit and size. After an interruption, run it again. It
+#               repeats the named suites even if they have passed, and runs none with --status.
+#   sim         Simulates clusters on all cores for KVS_SIM_SEEDS seeds or KVS_SIM_MINUTES,
 #               starting at KVS_SIM_FIRST (random). A failure prints its seed and the key's
 #               timeline.
 #   strong      The same for the strong keys, with changes of voters and a linearizability checker.
@@ -14,21 +18,22 @@
 #   decade      Plays ten years of two vans and three members in virtual time.
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
-#   restarts    Makes 20 rolling restarts of four nodes under load. No strong request may fail.
-#   rollouts    Makes 200 applies under cuts, slow links and `kill -9`, and cuts a follower's power 80
-#               times. KVS_CHAOS_SEED (random) repeats the faults.
-#   sentinel    Runs a real Redis Sentinel under a follower for KVS_TEST_SCALE (5) minutes, with the
+#   restarts    Makes KVS_TEST_SCALE rolling restarts of four nodes under load. No strong request
+#               may fail.
+#   rollouts    Makes 10 applies under cuts, slow links and `kill -9`, and cuts a follower's power 4
+#               times, both multiplied by KVS_TEST_SCALE. KVS_CHAOS_SEED (random) repeats the faults.
+#   sentinel    Runs a real Redis Sentinel under a follower for KVS_TEST_SCALE minutes, with the
 #               recipe in deploy/docs/FLEET.md and without a copy. Requires Redis or micromamba.
-#   machine     Compares both storage engines with a model for KVS_SIM_MINUTES (30). A failure
+#   machine     Compares both storage engines with a model for KVS_SIM_MINUTES. A failure
 #               prints its seed and a minimal history.
 #   crash [MODULE]
-#               Runs all of tests/it/crash, or one module, KVS_TEST_SCALE (5) times as long as
+#               Runs all of tests/it/crash, or one module, KVS_TEST_SCALE times as long as
 #               CI does. Every system call fails in turn, and every file is damaged in turn.
 #   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
 #               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test, a
-#               resumed watch and a session's cost by KVS_TEST_SCALE (5).
-#   chaos       Runs KVS_CHAOS_ROUNDS (10) rounds of link and node failures on real processes,
-#               scaled by KVS_TEST_SCALE (5). Uses network namespaces as root or with `unshare
+#               resumed watch and a session's cost by KVS_TEST_SCALE.
+#   chaos       Runs KVS_CHAOS_ROUNDS rounds of link and node failures on real processes,
+#               scaled by KVS_TEST_SCALE. Uses network namespaces as root or with `unshare
 #               -Urn`.
 #   links [CASE ...]
 #               Measures a release build on slow, brief and metered links, behind NAT and proxies,
@@ -37,16 +42,16 @@
 #   upgrade     Upgrades three members and a site from the previous release under load, leaves another
 #               site behind, and rolls back. Builds that release, unless KVS_TEST_OLD_BIN names it.
 #   record      Writes this version's fixtures to tests/fixtures. Run it once for each release.
-#   members     Simulates membership with KVS_SIM_MEMBERS (200) nodes for KVS_SIM_SEEDS (1) seeds.
+#   members     Simulates membership with KVS_SIM_MEMBERS nodes for KVS_SIM_SEEDS seeds.
 #   outside     Tests a release build with curl and Java, behind nginx, and behind the sample Caddyfile.
 #   containers  Tests a release build's image and Compose file in Docker, and its Debian
 #               package under systemd. Requires root, docker.io and docker-compose. If
-#               KVS_TEST_OLD_BIN is the binary of 0.1.0, it also upgrades from that and rolls back.
+#               KVS_TEST_OLD_BIN is an earlier release, it also upgrades from that and rolls back.
 #   packages [DIR]
 #               Builds the packages for x86-64 and arm64, unless DIR has them. Runs both as sites of an
 #               x86-64 cluster, one of them under qemu, and measures the other's memory.
 #   deploy [BIN]
-#               Fails every remote call of deploy/cluster.sh in turn, and plays KVS_SIM_SEEDS (1000)
+#               Fails every remote call of deploy/cluster.sh in turn, and plays KVS_SIM_SEEDS
 #               random sequences of its commands against the planner.
 #   hosts       Tests deploy/cluster.sh with a release build on six hosts with real systemd. Requires
 #               Debian 12, root and cgroup v1.
@@ -59,7 +64,7 @@
 #               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
 #               `peers` also measures KVS_TEST_OLD_BIN, a release build of the previous release.
 #               `fleet`, three hubs with 10,000 sites, only runs when it is named.
-#   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS (300). Requires python3
+#   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS. Requires python3
 #               with venv, and access to PyPI.
 #   clients [BIN]
 #               Generates a Python and a TypeScript client from /openapi.json, then writes, swaps,
@@ -67,23 +72,23 @@
 #               Builds kvs unless BIN is given. Requires python3 with venv, Node 20, and access to
 #               PyPI and npm.
 #   services [BIN]
-#               Runs two processes of each client for KVS_TEST_MINUTES (20) under restarts, freezes,
+#               Runs two processes of each client for KVS_TEST_MINUTES under restarts, freezes,
 #               cuts, cancellations and proxy errors. KVS_CHAOS_SEED (random) repeats the faults.
 #               Requires python3 with venv, Node with npm, and Go.
 #   page [BIN]  Saves screenshots of the page at three widths in both themes under the target
-#               directory. Then measures its first view with KVS_PAGE_KEYS (1000000) keys, and its
-#               memory during KVS_PAGE_SECONDS (600) of 1,000 changes a second. Requires Chromium.
+#               directory. Then measures its first view with KVS_PAGE_KEYS keys, and its
+#               memory during KVS_PAGE_SECONDS of 1,000 changes a second. Requires Chromium.
 #   consul [BIN [PYTEST_OPTION ...]]
 #               Compares Consul's API with a live Consul, runs the recipes in deploy/docs/CONSUL.md with
-#               the real programs, and cuts off KVS_TEST_SCALE (3) holders of `consul lock`. Requires
+#               the real programs, and cuts off KVS_TEST_SCALE holders of `consul lock`. Requires
 #               micromamba, and access to conda-forge and PyPI.
 #   model       Checks the replication rules on real stores, on random schedules and on every
-#               two-node schedule of up to KVS_RULES_DEPTH (6) actions. Then plays the models of
-#               contexts, strong keys and sites. Each gets KVS_SIM_SEEDS (50000 to 500000) schedules.
+#               two-node schedule of up to KVS_RULES_DEPTH actions. Then plays the models of
+#               contexts, strong keys and sites. Each gets KVS_SIM_SEEDS schedules.
 #   mutants [OPTION | NAME ...]
 #               Checks that the tests catch each mutant. See tests/mutants/run.py --help.
 #   fuzz [TARGET ...]
-#               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS (600) each. Requires
+#               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS each. Requires
 #               cargo-fuzz.
 #
 # To test another binary, such as one from deploy/release/dist.sh, set KVS_TEST_BIN to its absolute path.
@@ -94,6 +99,46 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 # shellcheck source=tests/e2e/tools.sh
 . tests/e2e/tools.sh
 build_environment
+
+# The checks of a release, with their default sizes. The environment overrides a size. On two cores,
+# all of them together must fit into half a working day, or nobody would run them.
+#
+# A `source` check builds what it tests. In a release, a `binary` check tests the release build.
+checks='
+    liveness    source  KVS_SIM_SEEDS=200
+    strong      source  KVS_SIM_SEEDS=150
+    sim         source  KVS_SIM_SEEDS=200
+    sites       source  KVS_SIM_SEEDS=100
+    sessions    source  KVS_SIM_SEEDS=40
+    decade      source
+    members     source  KVS_SIM_MEMBERS=200 KVS_SIM_SEEDS=1
+    machine     source  KVS_SIM_MINUTES=3
+    model       source  KVS_SIM_SEEDS=10000 KVS_RULES_DEPTH=5
+    upgrade     binary
+    restarts    binary  KVS_TEST_SCALE=20
+    locks       binary
+    rollouts    binary  KVS_TEST_SCALE=20
+    sentinel    binary  KVS_TEST_SCALE=5
+    chaos       binary  KVS_CHAOS_ROUNDS=2 KVS_TEST_SCALE=2
+    crash       binary  KVS_TEST_SCALE=2
+    limits      binary  KVS_TEST_SCALE=2
+    links       binary
+    api         binary  KVS_API_SECONDS=120
+    clients     binary
+    services    binary  KVS_TEST_MINUTES=10
+    outside     binary
+    consul      binary  KVS_TEST_SCALE=3
+    page        binary  KVS_PAGE_KEYS=1000000 KVS_PAGE_SECONDS=120
+    deploy      binary  KVS_SIM_SEEDS=100 KVS_TEST_SCALE=2
+    hosts       binary
+    kubernetes  binary
+    containers  binary
+    mutants     source
+    fuzz        source  KVS_FUZZ_SECONDS=30
+'
+# The results of a release's checks hold for as long as these files stay the same.
+product=(.cargo Cargo.lock Cargo.toml deploy src ':!*.md' ':!*.png' ':!*.svg')
+results=$CARGO_TARGET_DIR/release-checks
 
 stop() {
     printf 'long.sh: %s\n' "$*" >&2
@@ -115,9 +160,9 @@ trap 'rm -rf "$work"' EXIT
 # Version 0.1.0.
 previous_release=1f5a30a6
 
-debug=$CARGO_TARGET_DIR/debug/kvs
+debug=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/debug/kvs}
 # With a test among its targets, cargo can reuse the dependencies of the tests.
-build_debug() { cargo build --locked --bin kvs --test tidy; }
+build_debug() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --bin kvs --test tidy; }
 
 release=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/release/kvs}
 build_release() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --release --bin kvs; }
@@ -139,15 +184,14 @@ simulate() {
     local test=$1 binary
     binary=$(test_binary sim)
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-5000} \
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} \
         "$binary" --exact "$test" --include-ignored --nocapture | tee "$work/sim"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/sim"
 }
 
 run_machine() {
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} \
-        KVS_SIM_MINUTES=${KVS_SIM_MINUTES:-30} cargo test --locked --lib -p kvs -p kvs-store -- \
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} cargo test --locked --lib -p kvs -p kvs-store -- \
         --include-ignored --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/machine"
@@ -167,14 +211,14 @@ count_tests() {
 
 # Runs through cargo, which also builds the kvs binary that these tests start.
 slow_tests() {
-    KVS_TEST_SCALE=${KVS_TEST_SCALE:-5} cargo test --locked --test it -- "$1" --include-ignored --nocapture
+    cargo test --locked --test it -- "$1" --include-ignored --nocapture
 }
 
 run_crash() { count_tests "crash::${1:-}" && slow_tests "crash::${1:-}"; }
 
 run_rollouts() {
     count_tests fleet::faults &&
-        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} KVS_TEST_SCALE=20 slow_tests fleet::faults
+        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} slow_tests fleet::faults
 }
 
 run_sentinel() {
@@ -191,7 +235,7 @@ run_locks() {
 }
 
 run_restarts() {
-    count_tests cluster::strong::rolling && KVS_TEST_SCALE=20 slow_tests cluster::strong::rolling
+    count_tests cluster::strong::rolling && slow_tests cluster::strong::rolling
 }
 
 run_limits() {
@@ -202,7 +246,7 @@ run_limits() {
 }
 
 run_api() {
-    build_debug && prepare_schemathesis && tests/e2e/api.sh "$debug" "${KVS_API_SECONDS:-300}"
+    build_debug && prepare_schemathesis && tests/e2e/api.sh "$debug" "$KVS_API_SECONDS"
 }
 
 run_clients() {
@@ -215,7 +259,7 @@ run_services() {
     (($# > 0)) || cargo build --locked --bin kvs --examples --test tidy || return 1
     prepare_pytest
     prepare_clients
-    KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} KVS_TEST_MINUTES=${KVS_TEST_MINUTES:-20} \
+    KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} \
         tests/e2e/pytest.sh "${1:-$debug}" programs/test_together.py -k generated -n 0 -s |
         tee "$work/services" && grep -q '1 passed' "$work/services"
 }
@@ -245,9 +289,7 @@ run_consul() {
 }
 
 run_chaos() {
-    local rounds=${KVS_CHAOS_ROUNDS:-10} round
-    [[ $rounds =~ ^[1-9][0-9]*$ ]] ||
-        stop "KVS_CHAOS_ROUNDS must be a whole number, not \"$rounds\""
+    local rounds=$KVS_CHAOS_ROUNDS round
     count_tests chaos::
     for ((round = 1; round <= rounds; round++)); do
         printf 'round %d of %d\n' "$round" "$rounds"
@@ -307,7 +349,7 @@ run_members() {
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
     found=$("$binary" membership:: --list 2>/dev/null | grep -c ': test$' || true)
     ((found > 0)) || stop "no test in tests/sim starts with membership::"
-    KVS_SIM_MEMBERS=${KVS_SIM_MEMBERS:-200} "$binary" membership:: --include-ignored --nocapture
+    "$binary" membership:: --include-ignored --nocapture
 }
 
 # fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
@@ -321,7 +363,7 @@ fuzz_line() {
 
 # fuzz_target NAME BINARY: runs one target and appends its line to $work/table.
 fuzz_target() {
-    local name=$1 binary=$2 seconds=${KVS_FUZZ_SECONDS:-600} dir=$fuzz_dir/$1 found=0 input
+    local name=$1 binary=$2 seconds=$KVS_FUZZ_SECONDS dir=$fuzz_dir/$1 found=0 input
     mkdir -p "$dir/corpus" "$dir/seeds" "$dir/found" "tests/fuzz/regressions/$name"
     KVS_FUZZ_SEEDS="$dir/seeds" "$binary" >/dev/null 2>&1 || return 1
     printf '%s: %d seconds, log %s\n' "$name" "$seconds" "$dir/log"
@@ -346,7 +388,6 @@ run_fuzz() {
     export PATH="$HOME/.cache/kvs/tools/bin:$PATH"
     cargo fuzz --version >/dev/null 2>&1 ||
         stop "cargo-fuzz is missing; run: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools"
-    [[ ${KVS_FUZZ_SECONDS:-600} =~ ^[1-9][0-9]*$ ]] || stop "KVS_FUZZ_SECONDS must be a whole number"
     fuzz_dir=$CARGO_TARGET_DIR/fuzz
     # Disable AddressSanitizer: its clang-only flag would be passed to RocksDB's compiler.
     cargo fuzz build -s none --fuzz-dir tests/fuzz --target-dir "$fuzz_dir" >&2 || return 1
@@ -383,8 +424,8 @@ run_packages() {
 run_deploy() {
     (($# > 0)) || build_debug || return 1
     prepare_pytest
-    KVS_TEST_SCALE=2 tests/e2e/pytest.sh "${1:-$debug}" deploy/standins &&
-        KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-1000} \
+    tests/e2e/pytest.sh "${1:-$debug}" deploy/standins &&
+        KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} \
             cargo test --locked --lib -p kvs -p kvs-cli -- --include-ignored cluster::deploy
 }
 
@@ -399,16 +440,10 @@ run_kubernetes() {
 }
 
 run_model() {
-    KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} KVS_RULES_DEPTH=${KVS_RULES_DEPTH:-6} \
-        cargo test --locked --lib -p kvs -p kvs-store -- --include-ignored --nocapture tests::rules | tee "$work/model"
+    cargo test --locked --lib -p kvs -p kvs-store -- --include-ignored --nocapture tests::rules | tee "$work/model"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-500000} \
-        cargo test --locked -p kvs-models --test context -- --include-ignored --nocapture || return 1
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-50000} \
-        cargo test --locked -p kvs-models --test quorum -- --include-ignored --nocapture || return 1
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_SIM_SEEDS=${KVS_SIM_SEEDS:-300000} \
-        cargo test --locked -p kvs-models --test site --test lifetimes -- --include-ignored --nocapture
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} cargo test --locked -p kvs-models -- --include-ignored --nocapture
 }
 
 run_bench() {
@@ -467,14 +502,123 @@ run_mutants() {
     CARGO_TARGET_DIR=${KVS_MUTANTS_TARGET:-$HOME/.cache/kvs/mutants} tests/mutants/run.py "$@"
 }
 
+# Prints the sizes at which suite $1 would run, as NAME=VALUE words.
+size_of() {
+    local name defaults setting variable sizes=()
+    while read -r name _ defaults; do
+        [[ $name == "$1" ]] || continue
+        # In a simulation, a time limit takes the place of the number of seeds.
+        if [[ ${KVS_SIM_MINUTES:-} && $defaults =~ ^KVS_SIM_SEEDS=[0-9]+$ ]]; then defaults=KVS_SIM_MINUTES=; fi
+        for setting in $defaults; do
+            variable=${setting%=*}
+            sizes+=("$variable=${!variable:-${setting#*=}}")
+        done
+    done <<<"$checks"
+    echo "${sizes[*]}"
+}
+
+# Prints the names of a release's checks, or of those of kind $1.
+check_names() { awk -v kind="${1:-}" 'NF && $2 ~ kind { print $1 }' <<<"$checks"; }
+
+# Succeeds if the product in the working tree is that of commit $1.
+is_current() { git diff --quiet "$1" -- "${product[@]}" 2>/dev/null; }
+
+# Succeeds if size $1 is at least size $2 in every respect.
+covers() {
+    local setting
+    for setting in $2; do
+        [[ $1 =~ ${setting%=*}=([0-9]+) ]] && ((BASH_REMATCH[1] >= ${setting#*=})) || return 1
+    done
+}
+
+# Prints what the last run of check $1 is worth now.
+verdict() {
+    local outcome commit size
+    [[ -s $results/$1 ]] || { echo "not run" && return; }
+    read -r outcome commit _ size <"$results/$1"
+    if [[ $outcome != passed ]]; then
+        echo "$outcome"
+    elif ! is_current "$commit"; then
+        echo "passed on other code"
+    elif ! covers "$size" "$(size_of "$1")"; then
+        echo "passed at another size"
+    else
+        echo passed
+    fi
+}
+
+# Builds $results/kvs, unless it has the present code. Cargo would link it again after every commit.
+build_candidate() {
+    local version
+    version=$("$results/kvs" --version 2>/dev/null) && is_current "${version#*+}" && return
+    cargo build --locked --release --bin kvs && install "$CARGO_TARGET_DIR/release/kvs" "$results/kvs"
+}
+
+# Runs check $1 and records its result. Fails only if the check cannot begin.
+record_check() {
+    local commit began outcome=passed environment=("KVS_TEST_SKIPPED=$results/$1.skipped")
+    [[ -z $(git status --porcelain) ]] || stop "commit your changes first, so that each result can name its commit"
+    commit=$(git rev-parse --short HEAD) || return 1
+    if grep -qx "$1" <<<"$(check_names binary)"; then
+        build_candidate || return 1
+        environment+=("KVS_TEST_BIN=$results/kvs")
+    fi
+    printf '%s: running; the log is %s\n' "$1" "$results/$1.log"
+    echo "unfinished $commit - $(size_of "$1")" >"$results/$1"
+    : >"$results/$1.skipped"
+    began=$SECONDS
+    env "${environment[@]}" tests/long.sh "$1" >"$results/$1.log" 2>&1 </dev/null || outcome=FAILED
+    # A suite whose tests all lack a prerequisite would otherwise pass.
+    if [[ $outcome == passed && -s $results/$1.skipped ]]; then outcome=incomplete; fi
+    echo "$outcome $commit $((SECONDS - began)) $(size_of "$1")" >"$results/$1"
+    printf '%s: %s\n' "$1" "$outcome"
+}
+
+print_results() {
+    local name commit seconds size
+    printf '\n| Check | Result | Commit | Seconds | Size |\n|---|---|---|--:|---|\n'
+    for name in $(check_names); do
+        commit='' seconds='' size=''
+        if [[ -s $results/$name ]]; then read -r _ commit seconds size <"$results/$name"; fi
+        printf '| %s | %s | %s | %s | %s |\n' "$name" "$(verdict "$name")" "$commit" "$seconds" "${size:-${commit:+fixed}}"
+    done
+    echo
+    find "$results" -name '*.skipped' -exec sed 's/^/SKIPPED /' {} +
+}
+
+run_release() {
+    local name names=("$@")
+    [[ ! ${KVS_TEST_BIN:-} ]] || stop "a release tests its own build; unset KVS_TEST_BIN"
+    if [[ $# == 0 || $* == --status ]]; then mapfile -t names < <(check_names); fi
+    for name in "${names[@]}"; do
+        grep -qxF -- "$name" <<<"$(check_names)" || stop "$name is not one of the checks: $(check_names | xargs)"
+    done
+    mkdir -p "$results"
+    # The tests of the Rust client look for its programs next to the binary.
+    ln -sfn ../debug/examples "$results/examples"
+    for name in "${names[@]}"; do
+        if [[ $* == --status || ($# == 0 && $(verdict "$name") == passed) ]]; then continue; fi
+        record_check "$name" || return 1
+    done
+    print_results
+    for name in "${names[@]}"; do
+        [[ $(verdict "$name") == passed ]] || return 1
+    done
+}
+
 case ${1:-} in
     -h | --help)
         sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//'
+        printf '\nThe checks of a release, what they test, and their default sizes:%s' "$checks"
         exit 0
         ;;
 esac
 declare -F "run_${1:-}" >/dev/null ||
     stop "choose a suite: $(compgen -A function run_ | sed 's/^run_//' | xargs)"
+for setting in $(size_of "$1"); do
+    [[ $setting =~ =[1-9][0-9]*$ ]] || stop "${setting%%=*} must be a whole number, not \"${setting#*=}\""
+    export "${setting?}"
+done
 begin=$SECONDS
 if "run_$1" "${@:2}"; then
     printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
