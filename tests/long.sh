@@ -39,8 +39,11 @@
 #               Measures a release build on slow, brief and metered links, behind NAT and proxies,
 #               and prints each result next to its target. Takes about 7 minutes and needs an idle
 #               machine. Requires python3 and network namespaces. See tests/e2e/links.py --help.
-#   upgrade     Upgrades three members and a site from the previous release under load, leaves another
-#               site behind, and rolls back. Builds that release, unless KVS_TEST_OLD_BIN names it.
+#   upgrade     Upgrades three members and a site from the previous release under load, beside sites
+#               that stay on that release and on 0.1.0, and rolls back. Then runs the tests of the
+#               previous release's four clients against this build. Builds both releases once, into
+#               releases/ in the target directory. KVS_TEST_OLD_BIN and KVS_TEST_OLDEST_BIN name
+#               other builds of their servers. Requires python3 with venv, Node with npm, and Go.
 #   record      Writes this version's fixtures to tests/fixtures. Run it once for each release.
 #   members     Simulates membership with KVS_SIM_MEMBERS nodes for KVS_SIM_SEEDS seeds.
 #   outside     Tests a release build with curl and Java, behind nginx, and behind the sample Caddyfile.
@@ -157,8 +160,9 @@ test_binary() {
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Version 0.1.0.
-previous_release=1f5a30a6
+# Versions 0.2.0 and 0.1.0.
+previous_release=11a838cd
+oldest_release=1f5a30a6
 
 debug=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/debug/kvs}
 # With a test among its targets, cargo can reuse the dependencies of the tests.
@@ -304,25 +308,59 @@ run_links() {
     tests/e2e/links.py "$release" "$@"
 }
 
-# build_other NAME: builds $work/NAME from the source in $work/source.
+# build_other NAME [EXAMPLE ...]: builds $work/NAME and each $work/EXAMPLE from the source in
+# $work/source. Cargo reads .cargo/config.toml in the current directory, so it reuses this tree's
+# dependencies, including RocksDB.
 build_other() {
-    # Under the usual name, it would replace the real binary in the target directory.
-    sed -i '/^default-run/d; /^\[\[bin\]\]/{n;s/"kvs"/"kvs-other"/}' "$work/source/Cargo.toml"
-    # Another profile keeps its crates apart from the real ones, and builds faster.
-    KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin kvs-other \
-        --test tidy --config=profile.dev.package.kvs-{core,runtime,store}.opt-level=0 &&
-        mv "$CARGO_TARGET_DIR/debug/kvs-other" "$work/$1"
+    local name examples=("${@:2}")
+    # Under their usual names, they would replace the real programs in the target directory.
+    sed -Ei '/^default-run/d; /^\[\[(bin|example)\]\]/{n;s/"/"other-/}' "$work/source/Cargo.toml"
+    # Another profile keeps its crates apart from the real ones, and builds faster. kvs-schema and the
+    # server's build script depend on none of the first three, so they need a difference of their own.
+    KVS_COMMIT=$1 cargo build --locked --manifest-path "$work/source/Cargo.toml" --bin other-kvs \
+        "${examples[@]/#/--example=other-}" --test tidy \
+        --config=profile.dev.package.kvs-{{core,runtime,store}.opt-level=0,{schema,server}.codegen-units=64} &&
+        mv "$CARGO_TARGET_DIR/debug/other-kvs" "$work/$1" || return 1
+    for name in "${examples[@]}"; do
+        mv "$CARGO_TARGET_DIR/debug/examples/other-$name" "$work/$name" || return 1
+    done
+}
+
+# Replaces $work/source with the source of commit $1.
+extract_source() {
+    git cat-file -e "$1" || stop "this clone lacks the release $1; run: git fetch --unshallow"
+    # With their old dates, cargo would take the files for unchanged.
+    rm -rf "$work/source" && mkdir "$work/source" && git archive "$1" | tar -C "$work/source" --touch -x
+}
+
+# build_old COMMIT [EXAMPLE ...]: builds kvs and the examples into releases/COMMIT in the target
+# directory, unless they are there already.
+build_old() {
+    local dir=$CARGO_TARGET_DIR/releases/$1
+    [[ ! -x $dir/kvs ]] || return 0
+    extract_source "$1" && build_other "$@" && mkdir -p "$dir" &&
+        mv "${@/#/$work/}" "$dir" && mv "$dir/$1" "$dir/kvs"
 }
 
 run_upgrade() {
-    if [[ ! ${KVS_TEST_OLD_BIN:-} ]]; then
-        git cat-file -e "$previous_release" || stop "this clone lacks the previous release; run: git fetch --unshallow"
-        # With their old dates, cargo would take the files for unchanged.
-        mkdir "$work/source" && git archive "$previous_release" | tar -C "$work/source" --touch -x &&
-            build_other "$previous_release" || return 1
-        export KVS_TEST_OLD_BIN=$work/$previous_release
-    fi
-    count_tests cluster::upgrade:: && slow_tests cluster::upgrade::
+    local releases
+    releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
+    build_old "$previous_release" driver swap || return 1
+    [[ ${KVS_TEST_OLDEST_BIN:-} ]] || build_old "$oldest_release" || return 1
+    local -x KVS_TEST_OLD_BIN=${KVS_TEST_OLD_BIN:-$releases/$previous_release/kvs}
+    local -x KVS_TEST_OLDEST_BIN=${KVS_TEST_OLDEST_BIN:-$releases/$oldest_release/kvs}
+    count_tests cluster::upgrade:: && slow_tests cluster::upgrade:: || return 1
+
+    prepare_pytest
+    prepare_clients
+    # The old tests look for the Rust client's programs in examples/ next to the server.
+    extract_source "$previous_release" && cp "${KVS_TEST_BIN:-$debug}" "$work/source/kvs" &&
+        ln -s "$releases/$previous_release" "$work/source/examples" || return 1
+    # The command line would be this build's, and the type checks use no server. Of the table's faults,
+    # lost answers depend most on the server.
+    "$work/source/tests/e2e/pytest.sh" "$work/source/kvs" programs -ra --basetemp "$work/pytest" \
+        -k 'not (cli- or the_types or test_python) and (not fails_once or answer_lost)' |
+        tee "$work/old-clients" && ! grep -q '^SKIPPED' "$work/old-clients"
 }
 
 run_record() {

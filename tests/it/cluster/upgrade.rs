@@ -19,7 +19,7 @@ use crate::support::{
 };
 
 const SCOPE: [&str; 6] = ["--read", "app", "--write", "data", "--write", "strong"];
-/// The place of the site with a follower, after the three members. The last site stays behind.
+/// The place of the site with a follower, after the three members. The later sites stay behind.
 const SHOP: usize = 3;
 
 /// Counts the rounds of all clients.
@@ -39,7 +39,7 @@ struct Load {
 impl Load {
     fn start(node: &Node, rounds: &Arc<Rounds>) -> Self {
         // A site of 0.1.0 abandons its strong requests when it finds a better hub.
-        let may_abandon = node.place.join.is_some() && is_old(node);
+        let may_abandon = Some(&node.place.binary) == oldest_binary().as_ref();
         let stop = CancellationToken::new();
         let run = |_| Self::run(node.client.clone(), may_abandon, rounds.clone(), stop.clone());
         Self { clients: (0..2).map(run).map(tokio::spawn).collect(), stop }
@@ -88,8 +88,9 @@ impl Decided for Answer {
     }
 }
 
-fn is_old(node: &Node) -> bool {
-    Some(&node.place.binary) == old_binary().as_ref()
+/// Returns the binary of 0.1.0, which only runs as a site.
+fn oldest_binary() -> Option<OsString> {
+    std::env::var_os("KVS_TEST_OLDEST_BIN")
 }
 
 fn folders(round: usize) -> [String; 2] {
@@ -209,10 +210,7 @@ async fn operate(members: &[Node], builds: &[OsString], source: &Source, followe
         let label = uuid::Uuid::now_v7().to_string();
         source.write("till.conf", &label);
         let run = |arguments: &[&str]| command(build, member, arguments);
-        // On a busy member of 0.1.0, a requested sync may never get its turn.
-        if !is_old(member) {
-            member.client.sync().await;
-        }
+        member.client.sync().await;
         run(&["apply", &source.path(""), "app", "--private", "--label", &label]).expect(0);
         // An apply on a member that has not heard of this one would compete with it.
         for key in ["till.conf", ".kvs-manifest/0", ".kvs-manifest/head"] {
@@ -261,9 +259,11 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
     let mut nodes = cluster.nodes;
     nodes[0].init_quorum().await;
     nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
-    for name in ["shop", "behind"] {
+    let oldest = oldest_binary().map(|build| ("oldest", build));
+    for (name, build) in [("shop", old.clone()), ("behind", old.clone())].into_iter().chain(oldest)
+    {
         let mut place = site::place(name, &site::add(&nodes[0], name, &SCOPE));
-        place.binary.clone_from(old);
+        place.binary = build;
         nodes.push(place.start().await);
         site::settled(&nodes[nodes.len() - 1]).await;
     }
@@ -310,7 +310,7 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
         node.stop().await;
         kvs(["verify", "--data-dir", node.place.data_dir().to_str().unwrap()]).expect(0);
     }
-    println!("every node has what {rounds} rounds wrote; old sites abandoned {}", abandoned.len());
+    println!("every node has what {rounds} rounds wrote; 0.1.0 abandoned {}", abandoned.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
