@@ -5,8 +5,8 @@
 #
 # Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
 # the node, upgrades the package, purges it and makes it a site, whose follower an unprivileged user
-# attacks. With --old, the binary of 0.1.0, it also upgrades a site from that package and rolls it
-# back. Requires root and docker.io.
+# attacks. With --old, the binary of 0.2.0 or 0.1.0, it also rolls the site back to that package and
+# upgrades it again. Requires root and docker.io.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -170,10 +170,15 @@ eventually 'the site is back' on 'systemctl start kvs && kvs get config/a'
 printf 'followed neither a till nor whoever had the port\n'
 
 if [[ -z $old ]]; then
-    printf 'SKIPPED: package.sh: the upgrade from 0.1.0 needs --old\n'
+    printf 'SKIPPED: package.sh: the upgrade from an earlier release needs --old\n'
     exit
 fi
-git clone --quiet . "$work/source" && git -C "$work/source" checkout --quiet 1f5a30a6
+case $("$old" --version) in
+    'kvs 0.1.0'*) version=0.1.0 commit=1f5a30a6 ;;
+    'kvs 0.2.0'*) version=0.2.0 commit=11a838cd ;;
+    *) fail "--old must be the binary of 0.2.0 or 0.1.0" ;;
+esac
+git clone --quiet . "$work/source" && git -C "$work/source" checkout --quiet "$commit"
 "$work/source/deploy/release/package.sh" --out "$work/old" --bin "$old" >/dev/null
 $docker cp "$(echo "$work"/old/*.deb)" "$machine:/srv/old.deb"
 # The office keeps the new release.
@@ -184,9 +189,19 @@ install() { on "dpkg --install /srv/$1.deb" 2>&1 || fail "cannot install $1.deb"
 install old >/dev/null
 apply four >/dev/null
 runs four
-as_nobody "kvs get config/a && cat $live/secret" >/dev/null || fail "this is not 0.1.0"
-printf 'rolled back to 0.1.0 with the new settings in place\n'
+printf 'rolled back to %s with the new settings in place\n' "$version"
 
+if [[ $version == 0.2.0 ]]; then
+    said=$(install later)
+    [[ $said == *'narrow that line'* ]] || fail "the upgrade does not warn of the grant: $said"
+    apply five >/dev/null
+    runs five
+    as_nobody 'kvs put shops/7/open yes' >/dev/null || fail "the upgrade lost the grant"
+    printf 'upgraded from 0.2.0, and warned of the grant\n'
+    exit
+fi
+
+as_nobody "kvs get config/a && cat $live/secret" >/dev/null || fail "this is not 0.1.0"
 on 'sed -i /KVS_ANONYMOUS_SCOPES/d /etc/kvs/environment'
 grant=$(install later | grep '^ *KVS_ANONYMOUS_SCOPES=') || fail "the upgrade names no grant"
 eventually 'the private file is hidden' as_nobody "! grep -rs 'password of' $live/../"
