@@ -33,8 +33,9 @@ pub(super) struct VoterHealth {
     pub(super) can_decide: bool,
     /// How long its disk takes for a commit.
     commit_time: Duration,
-    /// How many voters it reaches only over a slow link, or not at all.
-    bad_links: usize,
+    /// How many voters it reaches only over a slow link, or not at all. This is `None` unless it
+    /// has a fast majority without them.
+    bad_links: Option<usize>,
 }
 
 impl VoterHealth {
@@ -44,7 +45,7 @@ impl VoterHealth {
         reaches_majority: true,
         can_decide: true,
         commit_time: Duration::ZERO,
-        bad_links: 0,
+        bad_links: Some(0),
     };
 }
 
@@ -94,13 +95,17 @@ impl QuorumShared {
         self.answering_peers(config).filter(|peer| matches(*peer.health.lock())).count()
     }
 
-    /// Returns the health of the answering voters whose link and disk are both fast.
-    fn fast_peers(&self, config: &VoterConfig) -> impl Iterator<Item = VoterHealth> {
+    /// Returns the answering voters whose link and disk are both fast.
+    fn fast_peers(&self, config: &VoterConfig) -> impl Iterator<Item = Arc<Peer>> {
         let (now, limit) = (self.clock.instant(), self.timeout / SLOW_DIVISOR);
-        self.answering_peers(config)
-            .filter(move |peer| peer.channel.delay(now) < limit)
-            .map(|peer| *peer.health.lock())
-            .filter(move |health| health.can_vote && health.commit_time < limit)
+        self.answering_peers(config).filter(move |peer| {
+            let health = *peer.health.lock();
+            health.can_vote && health.commit_time.max(peer.channel.delay(now)) < limit
+        })
+    }
+
+    fn has_fast_majority(&self, config: &VoterConfig) -> bool {
+        1 + self.fast_peers(config).count() >= config.needed()
     }
 
     fn count_bad_links(&self, config: &VoterConfig) -> usize {
@@ -114,12 +119,14 @@ impl QuorumShared {
         if !self.has_majority(config, |it| it.can_vote) {
             return self.count_peers(config, |it| it.can_decide) > 0;
         }
-        if 1 + self.fast_peers(config).count() >= config.needed() {
+        if self.has_fast_majority(config) {
             return false;
         }
         // A slow disk is slow for every proposer, so only better links can make a detour faster.
-        let bad_links = self.count_bad_links(config);
-        self.fast_peers(config).any(|it| it.can_decide && it.bad_links < bad_links)
+        let own = self.count_bad_links(config);
+        self.fast_peers(config)
+            .filter(|peer| !peer.channel.is_legacy && !peer.channel.is_unfit())
+            .any(|peer| peer.health.lock().bad_links.is_some_and(|theirs| theirs < own))
     }
 
     /// Whether this node is a voter, and makes a majority with the peers whose health `matches`.
@@ -138,7 +145,9 @@ impl QuorumShared {
             && matches!(fitness, Ok(()) | Err(Unfit::Storage(Obstacle::Low { .. })));
         VoterHealth {
             commit_time: round_commit_time(self.store.disk().commit_time().min(self.timeout)),
-            bad_links: self.count_bad_links(&view.config),
+            bad_links: self
+                .has_fast_majority(&view.config)
+                .then(|| self.count_bad_links(&view.config)),
             can_vote,
             reaches_majority: self.has_majority(&view.config, |_| true),
             can_decide: can_vote
