@@ -48,8 +48,8 @@
 #   members     Simulates membership with KVS_SIM_MEMBERS nodes for KVS_SIM_SEEDS seeds.
 #   outside     Tests a release build with curl and Java, behind nginx, and behind the sample Caddyfile.
 #   containers  Tests a release build's image and Compose file in Docker, and its Debian
-#               package under systemd. Requires root, docker.io and docker-compose. If
-#               KVS_TEST_OLD_BIN is an earlier release, it also upgrades from that and rolls back.
+#               package under systemd, with an upgrade from the previous release and a rollback.
+#               Requires root, docker.io and docker-compose.
 #   packages [DIR]
 #               Builds the packages for x86-64 and arm64, unless DIR has them. Runs both as sites of an
 #               x86-64 cluster, one of them under qemu, and measures the other's memory.
@@ -140,8 +140,8 @@ checks='
     fuzz        source  KVS_FUZZ_SECONDS=30
 '
 # The results of a release's checks hold for as long as these files stay the same.
-product=(.cargo Cargo.lock Cargo.toml deploy src ':!*.md' ':!*.png' ':!*.svg')
-results=$CARGO_TARGET_DIR/release-checks
+product=(.cargo Cargo.lock Cargo.toml deploy src ':!*.md' ':!deploy/docs')
+results=$(realpath -m "$CARGO_TARGET_DIR/release-checks")
 
 stop() {
     printf 'long.sh: %s\n' "$*" >&2
@@ -163,6 +163,7 @@ trap 'rm -rf "$work"' EXIT
 # Versions 0.2.0 and 0.1.0.
 previous_release=11a838cd
 oldest_release=1f5a30a6
+releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
 
 debug=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/debug/kvs}
 # With a test among its targets, cargo can reuse the dependencies of the tests.
@@ -336,25 +337,27 @@ extract_source() {
 # build_old COMMIT [EXAMPLE ...]: builds kvs and the examples into releases/COMMIT in the target
 # directory, unless they are there already.
 build_old() {
-    local dir=$CARGO_TARGET_DIR/releases/$1
+    local dir=$releases/$1
     [[ ! -x $dir/kvs ]] || return 0
     extract_source "$1" && build_other "$@" && mkdir -p "$dir" &&
         mv "${@/#/$work/}" "$dir" && mv "$dir/$1" "$dir/kvs"
 }
 
+build_previous() {
+    export KVS_TEST_OLD_BIN=${KVS_TEST_OLD_BIN:-$releases/$previous_release/kvs}
+    build_old "$previous_release" driver swap
+}
+
 run_upgrade() {
-    local releases
-    releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
-    build_old "$previous_release" driver swap || return 1
+    build_previous || return 1
     [[ ${KVS_TEST_OLDEST_BIN:-} ]] || build_old "$oldest_release" || return 1
-    local -x KVS_TEST_OLD_BIN=${KVS_TEST_OLD_BIN:-$releases/$previous_release/kvs}
     local -x KVS_TEST_OLDEST_BIN=${KVS_TEST_OLDEST_BIN:-$releases/$oldest_release/kvs}
     count_tests cluster::upgrade:: && slow_tests cluster::upgrade:: || return 1
 
     prepare_pytest
     prepare_clients
     # The old tests look for the Rust client's programs in examples/ next to the server.
-    extract_source "$previous_release" && cp "${KVS_TEST_BIN:-$debug}" "$work/source/kvs" &&
+    extract_source "$previous_release" && cp "$debug" "$work/source/kvs" &&
         ln -s "$releases/$previous_release" "$work/source/examples" || return 1
     # The command line would be this build's, and the type checks use no server. Of the table's faults,
     # lost answers depend most on the server.
@@ -447,9 +450,8 @@ run_outside() {
 }
 
 run_containers() {
-    build_release || return 1
-    tests/e2e/containers.sh --bin "$release" &&
-        tests/e2e/package.sh --bin "$release" ${KVS_TEST_OLD_BIN:+--old "$KVS_TEST_OLD_BIN"}
+    build_release && build_previous && tests/e2e/containers.sh --bin "$release" &&
+        tests/e2e/package.sh --bin "$release" --old "$KVS_TEST_OLD_BIN"
 }
 
 run_packages() {
@@ -549,6 +551,7 @@ size_of() {
         if [[ ${KVS_SIM_MINUTES:-} && $defaults =~ ^KVS_SIM_SEEDS=[0-9]+$ ]]; then defaults=KVS_SIM_MINUTES=; fi
         for setting in $defaults; do
             variable=${setting%=*}
+            [[ ${!variable:-1} =~ ^[1-9][0-9]*$ ]] || stop "$variable must be a whole number, not \"${!variable}\""
             sizes+=("$variable=${!variable:-${setting#*=}}")
         done
     done <<<"$checks"
@@ -597,6 +600,9 @@ record_check() {
     local commit began outcome=passed environment=("KVS_TEST_SKIPPED=$results/$1.skipped")
     [[ -z $(git status --porcelain) ]] || stop "commit your changes first, so that each result can name its commit"
     commit=$(git rev-parse --short HEAD) || return 1
+    # The check inherits the lock, and keeps it if this script is killed.
+    exec 9>"$results/$1.lock"
+    flock --nonblock 9 || stop "$1 is still running; wait for it, or end it with: fuser -k $results/$1.lock"
     if grep -qx "$1" <<<"$(check_names binary)"; then
         build_candidate || return 1
         environment+=("KVS_TEST_BIN=$results/kvs")
@@ -606,6 +612,7 @@ record_check() {
     : >"$results/$1.skipped"
     began=$SECONDS
     env "${environment[@]}" tests/long.sh "$1" >"$results/$1.log" 2>&1 </dev/null || outcome=FAILED
+    is_current "$commit" || stop "the code has changed during $1, so its result does not count"
     # A suite whose tests all lack a prerequisite would otherwise pass.
     if [[ $outcome == passed && -s $results/$1.skipped ]]; then outcome=incomplete; fi
     echo "$outcome $commit $((SECONDS - began)) $(size_of "$1")" >"$results/$1"
@@ -630,7 +637,10 @@ run_release() {
     if [[ $# == 0 || $* == --status ]]; then mapfile -t names < <(check_names); fi
     for name in "${names[@]}"; do
         grep -qxF -- "$name" <<<"$(check_names)" || stop "$name is not one of the checks: $(check_names | xargs)"
+        size_of "$name" >/dev/null
     done
+    # Some tools catch Ctrl-C and fail, after which the next check would start.
+    trap 'exit 130' INT
     mkdir -p "$results"
     # The tests of the Rust client look for its programs next to the binary.
     ln -sfn ../debug/examples "$results/examples"
@@ -653,10 +663,8 @@ case ${1:-} in
 esac
 declare -F "run_${1:-}" >/dev/null ||
     stop "choose a suite: $(compgen -A function run_ | sed 's/^run_//' | xargs)"
-for setting in $(size_of "$1"); do
-    [[ $setting =~ =[1-9][0-9]*$ ]] || stop "${setting%%=*} must be a whole number, not \"${setting#*=}\""
-    export "${setting?}"
-done
+size=$(size_of "$1")
+for setting in $size; do export "${setting?}"; done
 begin=$SECONDS
 if "run_$1" "${@:2}"; then
     printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
