@@ -1,7 +1,5 @@
 //! Minimal clients for the protocol of each server.
 
-use std::io::Write as _;
-
 use axum::http::Request;
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -10,14 +8,11 @@ use tokio::net::TcpStream;
 
 use super::load::{Line, VALUE, document};
 use super::servers::{Protocol, Server};
+use super::valkey;
 
 /// A NATS bucket that keeps as many versions per key as kvs does.
 const BUCKET: &str = r#"{"name":"KV_b","subjects":["$KV.b.>"],"max_msgs_per_subject":9,
     "storage":"file","allow_direct":true,"allow_rollup_hdrs":true,"discard":"new"}"#;
-/// A compare-and-swap script that returns the resulting value.
-const REDIS_SWAP: &str = "local now = redis.call('GET', KEYS[1]) \
-    if now and now ~= ARGV[1] then return now end \
-    redis.call('SET', KEYS[1], ARGV[2]) return ARGV[2]";
 
 /// The last version a client saw, in the server's format. Initially empty.
 pub type Seen = String;
@@ -26,12 +21,12 @@ pub type Seen = String;
 pub enum Speaker {
     Http(Box<Line>),
     Consul(Box<Line>),
-    Redis(Text),
+    Valkey(valkey::Connection),
     Nats(Text),
     Etcd(SendRequest<Bytes>),
 }
 
-/// How clients connect. Only gRPC can carry concurrent requests on one connection.
+/// How clients connect. Those of etcd and Valkey can send concurrent requests on one connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Connections {
     Separate,
@@ -42,23 +37,32 @@ pub enum Connections {
 impl Connections {
     /// Takes the speakers of all clients, in the order of their numbers.
     pub fn apply<'a>(self, server: &Server, speakers: impl Iterator<Item = &'a mut Speaker>) {
+        if self == Self::Separate {
+            return;
+        }
         let mut shared = vec![None; server.addresses.len()];
+        let mut pipeline = None;
         for (client, speaker) in speakers.enumerate() {
-            if let (Self::Shared, Speaker::Etcd(own)) = (self, speaker) {
-                *own = shared[client % server.addresses.len()].get_or_insert(own.clone()).clone();
+            let member = client % server.addresses.len();
+            match speaker {
+                Speaker::Etcd(own) => *own = shared[member].get_or_insert(own.clone()).clone(),
+                Speaker::Valkey(own) => {
+                    let open = || valkey::pipeline(server.addresses[0]);
+                    *own = valkey::Connection::Shared(pipeline.get_or_insert_with(open).clone());
+                }
+                _ => unreachable!("the protocol cannot share a connection"),
             }
         }
     }
 }
 
-/// A connection using a line-based protocol.
+/// A connection to NATS.
 pub struct Text {
     stream: TcpStream,
     request: Vec<u8>,
     answer: Vec<u8>,
-    /// Makes this client's values unique.
+    /// Names the subject of this client's replies.
     client: u32,
-    writes: u32,
 }
 
 fn as_text(value: &[u8]) -> &str {
@@ -94,18 +98,15 @@ impl Speaker {
             tokio::spawn(connection);
             return Self::Etcd(send);
         }
-        if server.protocol == Protocol::Nats {
-            let hello = format!(
-                "CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB i.{client} 1\r\nPING\r\n"
-            );
-            stream.write_all(hello.as_bytes()).await.expect("the server reads");
-        }
-        let request = Vec::with_capacity(512);
         let answer = Vec::with_capacity(1024);
-        let mut text = Text { stream, request, answer, client, writes: 0 };
-        if server.protocol == Protocol::Redis {
-            return Self::Redis(text);
+        if server.protocol == Protocol::Valkey {
+            return Self::Valkey(valkey::Connection::Own(stream, answer));
         }
+        let hello = format!(
+            "CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB i.{client} 1\r\nPING\r\n"
+        );
+        stream.write_all(hello.as_bytes()).await.expect("the server reads");
+        let mut text = Text { stream, request: Vec::with_capacity(512), answer, client };
         text.until(|answer| answer.ends_with(b"PONG\r\n").then_some(())).await;
         Self::Nats(text)
     }
@@ -117,7 +118,7 @@ impl Speaker {
                 let mode = if key.starts_with("strong/") { "consistent" } else { "stale" };
                 assert_eq!(ask_consul(line, "GET", &format!("{key}?{mode}"), b"").await, 200);
             }
-            Self::Redis(text) => assert_eq!(text.ask_redis(&["GET", key]).await, as_text(VALUE)),
+            Self::Valkey(line) => assert_eq!(line.ask(&["GET", key]).await, as_text(VALUE)),
             Self::Nats(text) => {
                 let subject = format!("$JS.API.DIRECT.GET.KV_b.$KV.b.{}", subject(key));
                 assert!(text.ask_nats(&subject, "", "").await.ends_with(as_text(VALUE)));
@@ -190,8 +191,8 @@ impl Speaker {
                 return status < 300;
             }
             Self::Consul(line) => return ask_consul(line, "PUT", key, value).await == 200,
-            Self::Redis(text) => {
-                assert_eq!(text.ask_redis(&["SET", key, as_text(value)]).await, "OK")
+            Self::Valkey(line) => {
+                assert_eq!(line.ask(&["SET", key, as_text(value)]).await, "OK")
             }
             Self::Nats(text) => {
                 let answer =
@@ -232,13 +233,14 @@ impl Speaker {
                 ask_consul(line, "PUT", &swap, value).await == 200
                     && line.body().starts_with(b"true")
             }
-            Self::Redis(text) => {
-                text.writes += 1;
-                let new = format!("{:01$}", text.writes * 1000 + text.client, value.len());
-                let now = text.ask_redis(&["EVAL", REDIS_SWAP, "1", key, seen, &new]).await;
-                let done = now == new;
-                *seen = now;
-                done
+            Self::Valkey(line) => {
+                // Valkey compares values instead of versions, so each must be new.
+                let new = format!("{:01$}", rand::random::<u64>(), value.len());
+                let words = ["SET", key, &new, "IFEQ", seen];
+                let words = if seen.is_empty() { &words[..3] } else { &words };
+                assert_eq!(line.ask(words).await, "OK", "no other client swaps this key");
+                *seen = new;
+                true
             }
             Self::Nats(text) => {
                 let header = "Nats-Expected-Last-Subject-Sequence";
@@ -336,28 +338,6 @@ impl Text {
             let read = self.stream.read_buf(&mut self.answer).await.expect("an answer");
             assert!(read > 0, "the server ended a connection");
         }
-    }
-
-    async fn ask_redis(&mut self, words: &[&str]) -> String {
-        self.request.clear();
-        let _ = write!(self.request, "*{}\r\n", words.len());
-        for word in words {
-            let _ = write!(self.request, "${}\r\n{word}\r\n", word.len());
-        }
-        self.stream.write_all(&self.request).await.expect("the server reads");
-        self.until(|answer| {
-            let text = std::str::from_utf8(answer).expect("a text");
-            let (head, rest) = text.split_once("\r\n")?;
-            match head.split_at(1) {
-                ("+", word) => Some(word.to_owned()),
-                ("$", length) => {
-                    let length: usize = length.parse().expect("a value");
-                    (rest.len() >= length + 2).then(|| rest[..length].to_owned())
-                }
-                _ => panic!("{text}"),
-            }
-        })
-        .await
     }
 
     /// Publishes `body` and returns the reply with its headers.

@@ -1,7 +1,7 @@
-//! Compares kvs with Redis, NATS, etcd, Consul, a bare HTTP server and its own previous release,
+//! Compares kvs with Valkey, NATS, etcd, Consul, a bare HTTP server and its own previous release,
 //! alternating between them.
 //!
-//! `cargo bench --bench peers` looks for the servers on the `PATH` (Debian packages `redis-server`,
+//! `cargo bench --bench peers` looks for the servers on the `PATH` (Debian packages `valkey-server`,
 //! `nats-server` and `etcd-server`, and conda-forge's `consul`) and reports any that are missing.
 //!
 //! - `KVS_BENCH_SECONDS` (2): duration of a round of gets; other workloads are scaled from it
@@ -14,20 +14,20 @@
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
 //!   and `strong,latency,ycsb,consul,fill`
-//! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,redis,nats,etcd,history`
+//! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,valkey,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
 //! - `KVS_TEST_OLD_BIN` (none): the binary of the previous release
 //!
 //! Only kvs and Consul check credentials. The bare server receives the same token, and ignores it.
 //!
-//! etcd is measured twice: with a gRPC connection for each client, and with one shared connection
-//! to each member, as a single program would have. Its better result counts.
+//! etcd and Valkey are measured twice: with a connection for each client, and with one shared
+//! connection to each member, as a single program would have. The better result counts.
 //!
 //! kvs is warmed up until every key has a full history. The other stores get a sixth of the time
 //! and at least one write per key, so they are measured with less accumulated data.
 //!
-//! kvs, etcd and Redis (`appendfsync always`) sync every write, while NATS syncs every two minutes.
-//! Redis and NATS run only as single nodes. The clients share the CPU with the servers.
+//! kvs, etcd and Valkey (`appendfsync always`) sync every write, while NATS syncs every two minutes.
+//! Valkey and NATS run only as single nodes. The clients share the CPU with the servers.
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -43,7 +43,7 @@ mod servers;
 #[path = "../settings.rs"]
 mod settings;
 mod strong;
-
+mod valkey;
 mod ycsb;
 
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -31,7 +31,7 @@ pub const BARE: &str = "KVS_BENCH_BARE";
 pub enum Protocol {
     Bare,
     Kvs,
-    Redis,
+    Valkey,
     Nats,
     Etcd,
     /// kvs speaks this too.
@@ -103,7 +103,7 @@ impl Server {
 
     pub fn ways_to_connect(&self) -> &'static [Connections] {
         match self.protocol {
-            Protocol::Etcd => &[Connections::Separate, Connections::Shared],
+            Protocol::Etcd | Protocol::Valkey => &[Connections::Separate, Connections::Shared],
             _ => &[Connections::Separate],
         }
     }
@@ -115,7 +115,7 @@ impl Server {
             Protocol::Consul => matches!(work, Work::Get | Work::Put | Work::Swap),
             Protocol::Etcd if !self.prefix.is_empty() => true,
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
-            Protocol::Redis => matches!(work, Work::Get | Work::Put | Work::Swap),
+            Protocol::Valkey => matches!(work, Work::Get | Work::Put | Work::Swap),
             // NATS emulates increments and locks with swaps.
             Protocol::Nats => true,
         }
@@ -138,7 +138,7 @@ pub async fn single() -> Vec<Server> {
     // Both get the same requests, so that the client and the network cost the same.
     let authorization = all[0].authorization.clone();
     all.extend(bare.map(|bare| Server { authorization, ..bare }));
-    all.extend(start("Redis", Protocol::Redis, "redis-server", |at, dir| {
+    all.extend(start("Valkey", Protocol::Valkey, "valkey-server", |at, dir| {
         let port = at.port().to_string();
         let words = ["--port", &port, "--dir", dir, "--save", "", "--appendonly", "yes"];
         (owned(&[&words[..], &["--appendfsync", "always"]].concat()), vec![])
