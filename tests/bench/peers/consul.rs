@@ -1,8 +1,8 @@
 //! Compares kvs with Consul, on three nodes each. Both get the same requests, in Consul's API and with
 //! the same token.
 //!
-//! Gets are `?stale` for local keys and `?consistent` for strong ones. A swap is a get and a put with
-//! `?cas`. Consul's writes wait for a majority whatever the key.
+//! Gets and lists are `?stale` for local keys and `?consistent` for strong ones. A swap is a get and
+//! a put with `?cas`. Consul's writes wait for a majority whatever the key.
 
 use std::time::{Duration, Instant};
 
@@ -12,25 +12,16 @@ use tokio::time::sleep;
 use super::figure::{figure, spread};
 use super::lines::ask_consul;
 use super::load::VALUE;
-use super::servers::{self, Server};
+use super::servers::{self, OLD, Server};
 use super::support::{SOON, ensure, eventually};
-use super::{Work, compare, strong, warm_up};
+use super::{CLUSTER_WORKS, compare};
 
 /// The number of writes whose delay is measured.
 const WRITES: usize = 120;
 
-pub async fn run(keys: u64) {
-    let Some(mut servers) = servers::consul_clusters().await else { return };
-    for server in &servers {
-        await_leader(server).await;
-    }
-    warm_up(&servers, keys).await;
-    compare_all("Local", &servers, keys).await;
-    strong::fill(&mut servers, keys).await;
-    compare_all("Strong", &servers, keys).await;
-}
-
-async fn await_leader(server: &Server) {
+/// Starts Consul, and waits until it has a leader.
+pub async fn start(ours: &Server) -> Option<Server> {
+    let server = servers::consul_cluster(ours).await?;
     for node in 0..3 {
         let mut line = server.target(node).connect().await;
         eventually(SOON, "it accepts writes", async || {
@@ -39,20 +30,24 @@ async fn await_leader(server: &Server) {
         })
         .await;
     }
+    Some(server)
 }
 
-async fn compare_all(kind: &str, servers: &[Server], keys: u64) {
-    for (work, name) in [(Work::Get, "get"), (Work::Put, "put"), (Work::Swap, "swap")] {
-        compare(&format!("{kind} {name}"), servers, work, keys).await;
+pub async fn compare_all(kind: &str, servers: &[Server], keys: u64) {
+    let servers = servers::in_consul_api(servers);
+    for (work, name) in CLUSTER_WORKS {
+        compare(&format!("{kind} {name} in Consul's API"), &servers, work, keys).await;
     }
     println!("{kind} write until both other nodes have it in their own copies, ms");
     let mut medians = Vec::new();
-    for server in servers {
+    for server in servers.iter().filter(|server| server.name != OLD) {
         let (median, least, most) = spread(&delays(server).await);
         println!("  {:<20} {median:.1} ({least:.1} to {most:.1})", server.name);
         medians.push(median);
     }
-    figure(&format!("{kind} write until every node has it / Consul"), [medians[0] / medians[1]]);
+    if let [ours, theirs] = medians[..] {
+        figure(&format!("{kind} write until every node has it / Consul"), [ours / theirs]);
+    }
 }
 
 /// Writes through each node in turn on an idle cluster. Returns the milliseconds from sending each

@@ -115,7 +115,7 @@ impl Speaker {
         match self {
             Self::Http(line) => assert_eq!(ask(line, "GET", key, "", b"").await, 200),
             Self::Consul(line) => {
-                let mode = if key.starts_with("strong/") { "consistent" } else { "stale" };
+                let mode = consul_mode(key);
                 assert_eq!(ask_consul(line, "GET", &format!("{key}?{mode}"), b"").await, 200);
             }
             Self::Valkey(line) => assert_eq!(line.ask(&["GET", key]).await, as_text(VALUE)),
@@ -161,23 +161,33 @@ impl Speaker {
         status < 300
     }
 
-    /// Makes a linearizable list of the `count` keys under a prefix, with their values.
+    /// Lists the `count` keys under a prefix, with their values.
     pub async fn list(&mut self, prefix: &str, count: u64) -> bool {
+        let is_strong = prefix.starts_with("strong/");
         let bytes = match self {
             Self::Http(line) => {
-                let path = format!("/scan/{prefix}?values=true&consistency=quorum");
+                let mode = if is_strong { "quorum" } else { "local" };
+                let path = format!("/scan/{prefix}?values=true&consistency={mode}");
                 if line.ask("GET", &path, "", b"").await == 503 {
                     return false;
                 }
                 line.body().len()
             }
+            Self::Consul(line) => {
+                let list = format!("{prefix}/?recurse&{}", consul_mode(prefix));
+                if ask_consul(line, "GET", &list, b"").await >= 500 {
+                    return false;
+                }
+                line.body().len()
+            }
             Self::Etcd(send) => {
-                // RangeRequest: key = 1, end = 2. The character after `/` is `0`.
+                // RangeRequest: key = 1, end = 2, serializable = 7. The character after `/` is `0`.
                 let [from, end] = ["/", "0"].map(|last| [prefix, last].concat().into_bytes());
-                let range = [field(1, &from), field(2, &end)].concat();
+                let range =
+                    [field(1, &from), field(2, &end), number(7, (!is_strong).into())].concat();
                 ask_etcd(send, "KV/Range", &range).await.expect("a range").len()
             }
-            _ => unreachable!("only kvs and etcd are asked for lists"),
+            _ => unreachable!("only clusters are asked for lists"),
         };
         assert!(bytes > count as usize * VALUE.len(), "the list has only {bytes} bytes");
         true
@@ -321,6 +331,10 @@ fn subject(key: &str) -> String {
 
 async fn ask(line: &mut Line, method: &str, key: &str, headers: &str, body: &[u8]) -> u16 {
     line.ask(method, &["/kv/", key].concat(), headers, body).await
+}
+
+fn consul_mode(key: &str) -> &'static str {
+    if key.starts_with("strong/") { "consistent" } else { "stale" }
 }
 
 pub async fn ask_consul(line: &mut Line, method: &str, key: &str, body: &[u8]) -> u16 {

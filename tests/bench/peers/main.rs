@@ -89,6 +89,14 @@ const WORKS: [(Work, &str); 6] = [
     (Work::Lock, "Lock handover"),
 ];
 
+const CLUSTER_WORKS: [(Work, &str); 5] = [
+    (Work::Get, "get"),
+    (Work::Put, "put"),
+    (Work::Swap, "swap"),
+    (Work::List(20), "list of 20 keys"),
+    (Work::List(1000), "list of 1000 keys"),
+];
+
 fn main() {
     if let Ok(address) = std::env::var(servers::BARE) {
         return servers::serve_bare(&address);
@@ -99,24 +107,14 @@ fn main() {
         if wanted("many") || WORKS.iter().any(|(_, name)| wanted(name)) {
             single_nodes(keys).await;
         }
-        if wanted("cluster") {
-            let mut servers = servers::clusters(Duration::ZERO).await;
-            servers.extend(servers::old_cluster().await);
-            warm_up(&servers, keys).await;
-            compare("Put on three nodes", &servers, Work::Put, keys).await;
-            compare("Get on three nodes", &servers, Work::Get, keys).await;
-        }
-        if wanted("strong") {
-            strong::throughput().await;
+        if wanted("cluster") || wanted("strong") || wanted("consul") {
+            three_nodes(keys).await;
         }
         if wanted("latency") {
             strong::latency().await;
         }
         if wanted("ycsb") {
             ycsb::run().await;
-        }
-        if wanted("consul") {
-            consul::run(keys).await;
         }
         if wanted("fill") {
             fill::run().await;
@@ -151,6 +149,38 @@ async fn single_nodes(keys: u64) {
     }
 }
 
+/// These comparisons share their clusters, because filling one takes minutes.
+async fn three_nodes(keys: u64) {
+    let mut servers = servers::clusters(Duration::ZERO).await;
+    servers.retain(|server| server.is_ours() || wanted("cluster") || wanted("strong"));
+    servers.extend(servers::old_cluster().await);
+    let without_consul = servers.len();
+    if wanted("consul") {
+        servers.extend(consul::start(&servers[0]).await);
+    }
+    if wanted("cluster") || wanted("consul") {
+        warm_up(&servers, keys).await;
+    }
+    if wanted("cluster") {
+        for (work, name) in CLUSTER_WORKS {
+            compare(&format!("Local {name}"), &servers[..without_consul], work, keys).await;
+        }
+    }
+    if wanted("consul") {
+        consul::compare_all("Local", &servers, keys).await;
+    }
+    if wanted("strong") || wanted("consul") {
+        strong::fill(&mut servers, keys).await;
+    }
+    if wanted("consul") {
+        consul::compare_all("Strong", &servers, keys).await;
+    }
+    servers.truncate(without_consul);
+    if wanted("strong") {
+        strong::throughput(&servers, keys).await;
+    }
+}
+
 /// Returns whether `variable` is unset or lists a word of `name`.
 fn chosen(variable: &str, name: &str) -> bool {
     let Ok(list) = std::env::var(variable) else { return true };
@@ -175,8 +205,7 @@ fn in_order(servers: &[Server]) -> Vec<&Server> {
 
 async fn warm_up(servers: &[Server], keys: u64) {
     for server in in_order(servers).into_iter().filter(|server| server.protocol != Protocol::Bare) {
-        let is_ours = [KVS, OLD].contains(&server.name);
-        let (part, versions) = if is_ours { (1, load::VERSIONS) } else { (6, 1) };
+        let (part, versions) = if server.is_ours() { (1, load::VERSIONS) } else { (6, 1) };
         let began = Instant::now();
         let span = load::warm_up_span() / part;
         let fill = async {
@@ -188,13 +217,27 @@ async fn warm_up(servers: &[Server], keys: u64) {
     }
 }
 
+/// Brings a server into the state that all rounds of `work` should find.
+async fn prepare(server: &Server, work: Work) {
+    if let Work::List(count) = work {
+        let write = async |client| {
+            let mut speaker = Speaker::open(server, client).await;
+            for key in (u64::from(client)..count).step_by(load::clients() as usize) {
+                assert!(speaker.put(&format!("{}list/{count}/{key}", server.prefix)).await);
+            }
+        };
+        join_all((0..load::clients()).map(write)).await;
+    }
+    load::settle(&server.processes).await;
+}
+
 /// Measures the servers in turn and prints how kvs compares with each.
 async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
     let able = in_order(servers).into_iter().filter(|server| server.does(work));
     let mut all = Vec::new();
     for server in able {
         all.extend(server.ways_to_connect().iter().map(|way| (server, *way, Vec::new())));
-        server.turn(load::settle(&server.processes)).await;
+        server.turn(prepare(server, work)).await;
     }
     for _ in 0..rounds() {
         for (server, way, rounds) in &mut all {

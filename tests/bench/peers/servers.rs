@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
+use std::rc::Rc;
 use std::time::Duration;
 
 use axum::Router;
@@ -38,7 +39,8 @@ pub enum Protocol {
     Consul,
 }
 
-/// A running server or cluster. Dropping it stops the processes.
+/// A running server or cluster. Dropping its last clone stops the processes.
+#[derive(Clone)]
 pub struct Server {
     pub name: &'static str,
     pub protocol: Protocol,
@@ -50,7 +52,7 @@ pub struct Server {
     /// The value of `Authorization` in HTTP requests.
     authorization: Option<String>,
     /// Owns the processes and their directories.
-    runs: Box<dyn Any>,
+    runs: Rc<dyn Any>,
 }
 
 struct Killed(Child);
@@ -64,6 +66,11 @@ impl Drop for Killed {
 }
 
 impl Server {
+    /// Returns whether this is kvs or its previous release, with the default settings.
+    pub fn is_ours(&self) -> bool {
+        [KVS, OLD].contains(&self.name)
+    }
+
     /// Returns where the client with this number connects.
     pub fn target(&self, client: u32) -> Target {
         let address = self.addresses[client as usize % self.addresses.len()];
@@ -111,9 +118,9 @@ impl Server {
     /// Returns whether this workload is measured on this server.
     pub fn does(&self, work: Work) -> bool {
         match self.protocol {
-            Protocol::Kvs => [KVS, OLD].contains(&self.name) || work == Work::Put,
-            Protocol::Consul => matches!(work, Work::Get | Work::Put | Work::Swap),
-            Protocol::Etcd if !self.prefix.is_empty() => true,
+            Protocol::Kvs => self.is_ours() || work == Work::Put,
+            Protocol::Consul => true,
+            Protocol::Etcd if self.processes.len() > 1 => true,
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
             Protocol::Valkey => matches!(work, Work::Get | Work::Put | Work::Swap),
             // NATS emulates increments and locks with swaps.
@@ -149,9 +156,7 @@ pub async fn single() -> Vec<Server> {
     }));
     all.extend(etcd(1, Duration::ZERO).await);
     ready(&all).await;
-    all.retain(|server| {
-        [KVS, OLD].contains(&server.name) || chosen("KVS_BENCH_STORES", server.name)
-    });
+    all.retain(|server| server.is_ours() || chosen("KVS_BENCH_STORES", server.name));
     for server in all.iter().filter(|server| server.protocol == Protocol::Nats) {
         super::lines::make_bucket(server).await;
     }
@@ -170,13 +175,17 @@ pub async fn old_cluster() -> Option<Server> {
     Some(cluster(OLD, load::clustered().running(old_binary()?), Duration::ZERO).await)
 }
 
-/// Starts three nodes each of kvs and Consul, which accept the same token.
-pub async fn consul_clusters() -> Option<Vec<Server>> {
-    let ours = cluster(KVS, load::clustered(), Duration::ZERO).await;
-    let theirs = consul(ours.authorization.as_deref().expect("kvs requires a token"))?;
-    let all = vec![Server { protocol: Protocol::Consul, ..ours }, theirs];
-    ready(&all).await;
-    Some(all)
+/// Starts three nodes of Consul, which accept the same token as `ours`.
+pub async fn consul_cluster(ours: &Server) -> Option<Server> {
+    let theirs = consul(ours.authorization.as_deref().expect("kvs requires a token"));
+    ready(theirs.as_slice()).await;
+    theirs
+}
+
+/// Returns the servers that can speak Consul's API, set to use it.
+pub fn in_consul_api(servers: &[Server]) -> Vec<Server> {
+    let able = servers.iter().filter(|server| server.protocol != Protocol::Etcd);
+    able.map(|server| Server { protocol: Protocol::Consul, ..server.clone() }).collect()
 }
 
 async fn cluster(name: &'static str, testbed: Testbed, delay: Duration) -> Server {
@@ -196,7 +205,7 @@ async fn cluster(name: &'static str, testbed: Testbed, delay: Duration) -> Serve
         processes: cluster.nodes.iter().map(Node::pid).collect(),
         prefix: "",
         authorization: Target::of(&cluster.nodes[0]).authorization,
-        runs: Box::new((cluster, proxy)),
+        runs: Rc::new((cluster, proxy)),
     }
 }
 
@@ -228,7 +237,7 @@ async fn node(name: &'static str, testbed: Testbed) -> Server {
         processes: vec![node.pid()],
         prefix: "",
         authorization: Target::of(&node).authorization,
-        runs: Box::new(node),
+        runs: Rc::new(node),
     }
 }
 
@@ -251,7 +260,7 @@ fn start(
     let (words, environment) = arguments(at, dir.path().to_str().expect("a path of text"));
     let child = spawn(program, &words, environment)?;
     let processes = vec![child.0.id()];
-    let runs = Box::new((child, dir));
+    let runs = Rc::new((child, dir));
     Some(Server {
         name,
         protocol,
@@ -318,7 +327,7 @@ async fn etcd(count: usize, delay: Duration) -> Option<Server> {
         processes,
         prefix: "",
         authorization: None,
-        runs: Box::new(runs),
+        runs: Rc::new(runs),
     })
 }
 
@@ -356,7 +365,7 @@ fn consul(authorization: &str) -> Option<Server> {
         processes: runs.iter().map(|(child, _)| child.0.id()).collect(),
         prefix: "",
         authorization: Some(authorization.to_owned()),
-        runs: Box::new(runs),
+        runs: Rc::new(runs),
     })
 }
 

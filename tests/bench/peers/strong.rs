@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 use super::figure::{figure, spread};
 use super::lines::Speaker;
 use super::servers::{self, KVS, Protocol, Server};
-use super::{Client, OWN_KEYS, Work, compare, load, rounds};
+use super::{CLUSTER_WORKS, Client, OWN_KEYS, Work, compare, load, rounds};
 
 const KEYS: u64 = 100_000;
 /// The keys for measuring a pause, which takes new clusters for each round.
@@ -38,24 +38,15 @@ pub async fn fill(servers: &mut [Server], keys: u64) {
     }
 }
 
-pub async fn throughput() {
-    let mut servers = servers::clusters(Duration::ZERO).await;
-    servers.extend(servers::old_cluster().await);
-    fill(&mut servers, KEYS).await;
-    compare("Strong put", &servers, Work::Put, KEYS).await;
-    compare("Strong put with an idempotency key", &servers, Work::KeyedPut, KEYS).await;
-    compare("Strong put with many clients", &servers, Work::CrowdedPut, KEYS).await;
-    compare("Strong swap", &servers, Work::Swap, KEYS).await;
-    compare("Strong increment of one counter", &servers, Work::Increment, KEYS).await;
-    compare("Strong get", &servers, Work::Get, KEYS).await;
-    for count in [20, 1000] {
-        for server in &servers {
-            let mut speaker = Speaker::open(server, 0).await;
-            for key in 0..count {
-                assert!(speaker.put(&format!("strong/list/{count}/{key}")).await);
-            }
-        }
-        compare(&format!("Strong list of {count} keys"), &servers, Work::List(count), KEYS).await;
+pub async fn throughput(servers: &[Server], keys: u64) {
+    let more = [
+        (Work::Increment, "increment of one counter"),
+        (Work::CrowdedPut, "put with many clients"),
+        // This comes last, because the registers remember its uuids for ten minutes.
+        (Work::KeyedPut, "put with an idempotency key"),
+    ];
+    for (work, name) in CLUSTER_WORKS.into_iter().chain(more) {
+        compare(&format!("Strong {name}"), servers, work, keys).await;
     }
     print_traffic(&servers[0]).await;
 }
