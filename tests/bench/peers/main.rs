@@ -11,7 +11,7 @@
 //! - `KVS_BENCH_KEYS` (100000): number of keys
 //! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test, and for YCSB
 //! - `KVS_BENCH_DOCUMENTS` (400000): number of documents with which a new member is filled
-//! - `KVS_BENCH_REVERSE` (0): 1 reverses the order in which the servers take their turns
+//! - `KVS_BENCH_REVERSE` (0): 1 reverses the order of the servers in the first round
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
 //!   and `strong,latency,ycsb,consul,fill`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,valkey,nats,etcd,history`
@@ -228,6 +228,9 @@ async fn prepare(server: &Server, work: Work) {
         };
         join_all((0..load::clients()).map(write)).await;
     }
+    if work == Work::Swap && server.is_ours() {
+        strong::take_over(&mut connect(server, work, OWN_KEYS).await).await;
+    }
     load::settle(&server.processes).await;
 }
 
@@ -243,7 +246,10 @@ async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
         for (server, way, rounds) in &mut all {
             rounds.push(measure(server, *way, work, keys).await);
         }
+        // No server should always go first, or always follow the same one.
+        all.reverse();
     }
+    all.sort_by_key(|(server, way, _)| (!server.is_ours(), server.name, *way as u8));
     println!("{name}");
     let (.., ours) = all.iter().find(|it| it.0.name == KVS).expect("kvs does everything");
     let rate =
@@ -266,15 +272,26 @@ async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
             let tails = ours.iter().zip(rounds).map(|(a, b)| a.p99_millis / b.p99_millis);
             figure(&format!("{name}, p99 / {}", server.name), tails);
         }
-        if server.name == OLD {
-            let costs = ours.iter().zip(rounds).map(|(a, b)| a.server_micros / b.server_micros);
-            figure(&format!("{name}, CPU / {OLD}"), costs);
-        }
     }
+    compare_cpu(name, servers, work, keys).await;
     if work == Work::Hot {
         let ratios = ours.iter().map(|round| round.unfairness);
         figure("Contended swap: wait of the slowest client / median client", ratios);
     }
+}
+
+/// Loads kvs and its previous release at the same time. From one turn to the next, the machine's
+/// speed changes by more than the 5% that this has to detect.
+async fn compare_cpu(name: &str, servers: &[Server], work: Work, keys: u64) {
+    let Some(old) = servers.iter().find(|server| server.name == OLD) else { return };
+    let cost =
+        async |server| measure(server, Connections::Separate, work, keys).await.server_micros;
+    let mut ratios = Vec::new();
+    for _ in 0..rounds() {
+        let (ours, theirs) = tokio::join!(cost(&servers[0]), cost(old));
+        ratios.push(ours / theirs);
+    }
+    figure(&format!("{name}, CPU / {OLD}"), ratios);
 }
 
 struct Round {

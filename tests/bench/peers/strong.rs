@@ -38,6 +38,14 @@ pub async fn fill(servers: &mut [Server], keys: u64) {
     }
 }
 
+/// Moves the registers that each client swaps to its node. A node takes a register over after it has
+/// forwarded five requests in a row.
+pub(super) async fn take_over(clients: &mut Vec<Client>) {
+    for _ in 0..6 * OWN_KEYS {
+        load::run(clients, Duration::ZERO, None).await;
+    }
+}
+
 pub async fn throughput(servers: &[Server], keys: u64) {
     let more = [
         (Work::Increment, "increment of one counter"),
@@ -109,10 +117,7 @@ async fn print_latencies(place: &str, servers: &[Server]) {
             let mut all = load::Measured::new(Duration::ZERO);
             for node in 0..3 {
                 let mut client = vec![Client::open(server, node, work, KEYS).await];
-                // A node takes a register over after it has forwarded five requests in a row.
-                for _ in 0..6 * OWN_KEYS {
-                    load::run(&mut client, Duration::ZERO, None).await;
-                }
+                take_over(&mut client).await;
                 all.add(&load::run(&mut client, load::span(2.0), None).await);
             }
             let (p50, p99) = (all.percentile(50.0), all.percentile(99.0));
