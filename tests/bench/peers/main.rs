@@ -1,8 +1,8 @@
 //! Compares kvs with Valkey, NATS, etcd, Consul, a bare HTTP server and its own previous release,
 //! alternating between them.
 //!
-//! `cargo bench --bench peers` looks for the servers on the `PATH` (Debian packages `valkey-server`,
-//! `nats-server` and `etcd-server`, and conda-forge's `consul`) and reports any that are missing.
+//! `cargo bench --bench peers` looks for the servers on the `PATH`, and reports their versions and
+//! any that are missing. `tests/long.sh bench peers` first fetches all except `nats-server`.
 //!
 //! - `KVS_BENCH_SECONDS` (2): duration of a round of gets; other workloads are scaled from it
 //! - `KVS_BENCH_WARM_UP` (60): minimum seconds of puts before kvs is measured
@@ -101,6 +101,7 @@ fn main() {
     if let Ok(address) = std::env::var(servers::BARE) {
         return servers::serve_bare(&address);
     }
+    servers::print_versions();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(async {
         let keys = number("KVS_BENCH_KEYS", 100_000);

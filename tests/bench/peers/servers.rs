@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 
 use super::lines::Connections;
 use super::load::{self, Target, VALUE};
-use super::support::command::old_binary;
+use super::support::command::{binary, old_binary};
 use super::support::proxy::{Addresses, Link, Proxy};
 use super::support::relay::free_port;
 use super::support::{Cluster, Node, SOON, Testbed, eventually};
@@ -272,14 +272,27 @@ fn start(
     })
 }
 
+fn path() -> String {
+    format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_default())
+}
+
+pub fn print_versions() {
+    let others = ["etcd", "consul", "valkey-server", "nats-server"].map(Into::into);
+    for program in [binary()].into_iter().chain(old_binary()).chain(others) {
+        let output = Command::new(&program).arg("--version").env("PATH", path()).output();
+        let text = output.map(|it| it.stdout).unwrap_or_default();
+        let text = String::from_utf8_lossy(&text);
+        println!("version\t{}\t{}", program.display(), text.lines().next().unwrap_or("missing"));
+    }
+}
+
 fn spawn(
     program: &str,
     words: &[String],
     environment: Vec<(&'static str, String)>,
 ) -> Option<Killed> {
-    let path = format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_default());
     let mut command = Command::new(program);
-    command.args(words).env("PATH", path).envs(environment);
+    command.args(words).env("PATH", path()).envs(environment);
     match command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn() {
         Ok(child) => Some(Killed(child)),
         Err(error) => {
