@@ -56,6 +56,7 @@ use lines::{Connections, Seen, Speaker};
 use load::Caller;
 use servers::{KVS, OLD, Protocol, Server};
 use settings::number;
+use tokio::sync::Barrier;
 
 /// The workload to measure.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -285,12 +286,14 @@ async fn compare(name: &str, servers: &[Server], work: Work, keys: u64) {
 /// speed changes by more than the 5% that this has to detect.
 async fn compare_cpu(name: &str, servers: &[Server], work: Work, keys: u64) {
     let Some(old) = servers.iter().find(|server| server.name == OLD) else { return };
-    let cost =
-        async |server| measure(server, Connections::Separate, work, keys).await.server_micros;
+    let start = Barrier::new(2);
+    let run = |server| measure_from(&start, server, Connections::Separate, work, keys);
     let mut ratios = Vec::new();
-    for _ in 0..rounds() {
-        let (ours, theirs) = tokio::join!(cost(&servers[0]), cost(old));
-        ratios.push(ours / theirs);
+    let both = [&servers[0], old];
+    for round in 0..rounds() as usize {
+        let (first, second) = (round % 2, 1 - round % 2);
+        let done = join_all([both[first], both[second]].map(run)).await;
+        ratios.push(done[first].server_micros / done[second].server_micros);
     }
     figure(&format!("{name}, CPU / {OLD}"), ratios);
 }
@@ -307,6 +310,16 @@ struct Round {
 }
 
 async fn measure(server: &Server, way: Connections, work: Work, keys: u64) -> Round {
+    measure_from(&Barrier::new(1), server, way, work, keys).await
+}
+
+async fn measure_from(
+    start: &Barrier,
+    server: &Server,
+    way: Connections,
+    work: Work,
+    keys: u64,
+) -> Round {
     let span = load::span(2.0).mul_f64(match work {
         // Long enough to include flushes and compactions.
         Work::Put | Work::KeyedPut | Work::CrowdedPut => 1.5,
@@ -322,6 +335,7 @@ async fn measure(server: &Server, way: Connections, work: Work, keys: u64) -> Ro
             load::run(&mut clients, Duration::ZERO, None).await;
         }
         clients.iter_mut().for_each(|client| client.successes = 0);
+        start.wait().await;
         (cpu(), load::run(&mut clients, span, None).await, clients)
     };
     let (before, measured, clients) = server.turn(run).await;
