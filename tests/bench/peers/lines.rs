@@ -161,6 +161,12 @@ impl Speaker {
         status < 300
     }
 
+    /// Each API lists its own keys, so that every server has written them exactly once.
+    pub fn list_prefix(&self, prefix: &str, count: u64) -> String {
+        let folder = if matches!(self, Self::Consul(_)) { "tree" } else { "list" };
+        format!("{prefix}{folder}/{count}")
+    }
+
     /// Lists the `count` keys under a prefix, with their values.
     pub async fn list(&mut self, prefix: &str, count: u64) -> bool {
         let is_strong = prefix.starts_with("strong/");

@@ -224,8 +224,9 @@ async fn prepare(server: &Server, work: Work) {
     if let Work::List(count) = work {
         let write = async |client| {
             let mut speaker = Speaker::open(server, client).await;
+            let prefix = speaker.list_prefix(server.prefix, count);
             for key in (u64::from(client)..count).step_by(load::clients() as usize) {
-                assert!(speaker.put(&format!("{}list/{count}/{key}", server.prefix)).await);
+                assert!(speaker.put(&format!("{prefix}/{key}")).await);
             }
         };
         join_all((0..load::clients()).map(write)).await;
@@ -391,7 +392,7 @@ impl Caller for Client {
             Work::Get => speaker.get(&any_key()).await,
             Work::Put | Work::CrowdedPut => speaker.put(&any_key()).await,
             Work::KeyedPut => speaker.put_once(&any_key()).await,
-            Work::List(count) => speaker.list(&format!("{prefix}list/{count}"), count).await,
+            Work::List(count) => speaker.list(&speaker.list_prefix(prefix, count), count).await,
             Work::Swap => {
                 let own = (self.successes % OWN_KEYS) as usize;
                 speaker.swap(&format!("{prefix}own/{}/{own}", self.number), &mut seen[own]).await
