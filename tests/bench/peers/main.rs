@@ -4,7 +4,7 @@
 //! `cargo bench --bench peers` looks for the servers on the `PATH`, and reports their versions and
 //! any that are missing. `tests/long.sh bench peers` first fetches all except `nats-server`.
 //!
-//! - `KVS_BENCH_SECONDS` (2): duration of a round of gets; other workloads are scaled from it
+//! - `KVS_BENCH_SECONDS` (2): a round takes 0.5 to 1.5 times this, depending on its workload
 //! - `KVS_BENCH_WARM_UP` (60): minimum seconds of puts before kvs is measured
 //! - `KVS_BENCH_ROUNDS` (5): rounds from which the median and range are taken
 //! - `KVS_BENCH_CLIENTS` (64): number of connections
@@ -323,8 +323,8 @@ async fn measure_from(
 ) -> Round {
     let span = load::span(2.0).mul_f64(match work {
         // Long enough to include flushes and compactions.
-        Work::Put | Work::KeyedPut | Work::CrowdedPut => 1.5,
-        Work::Get | Work::Hot => 1.0,
+        Work::Put => 1.5,
+        Work::KeyedPut | Work::CrowdedPut | Work::Hot => 1.0,
         _ => 0.5,
     });
     let cpu = || [load::cpu(&server.processes), load::cpu(&[std::process::id()])];

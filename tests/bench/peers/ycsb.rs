@@ -120,7 +120,7 @@ async fn measure(
     let mut clients = join_all((0..clients).map(open)).await;
     way.apply(server, clients.iter_mut().map(|client| &mut client.speaker));
     load::run(&mut clients, load::span(2.0) / 4, None).await;
-    load::run(&mut clients, 3 * load::span(2.0) / 2, None).await
+    load::run(&mut clients, load::span(2.0), None).await
 }
 
 /// Keys with Zipfian popularity. The popular ones are scattered among the others.
