@@ -64,8 +64,9 @@
 #               Runs all or the named benchmarks and compares them with tests/bench/aims.tsv. Fails
 #               on a large regression. Takes about an hour and needs an idle machine. Each file
 #               in tests/bench lists its settings. To repeat one comparison in reverse order:
-#               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=redis long.sh bench peers
+#               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=valkey long.sh bench peers
 #               `peers` also measures KVS_TEST_OLD_BIN, a release build of the previous release.
+#               It fetches Consul and Valkey with micromamba, and etcd with Debian's apt.
 #               `fleet`, three hubs with 10,000 sites, only runs when it is named.
 #   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS. Requires python3
 #               with venv, and access to PyPI.
@@ -489,6 +490,8 @@ run_model() {
 run_bench() {
     local names=("$@") name started failed=()
     (($# > 0)) || names=(peers growth large swap reconcile collect front overload rollout)
+    local -x PATH=$PATH
+    if [[ " ${names[*]} " == *" peers "* ]]; then prepare_peers; fi
     # A benchmark that does not build fails again below, without stopping the others.
     cargo bench --locked --no-run "${names[@]/#/--bench=}" || true
     for name in "${names[@]}"; do

@@ -84,6 +84,42 @@ prepare_actionlint() {
     fi
 }
 
+# Puts the stores that the `peers` benchmark compares kvs with on the PATH.
+prepare_peers() {
+    local dir="$kvs_tools/peers" packages=(consul==1.7.3 valkey-server==9.1.0) etcd=3.5.16
+    export PATH="$dir/bin:$PATH"
+    if ((!prepare_install)); then return 0; fi
+    if ! grep -qsxF "${packages[*]}" "$dir/complete"; then
+        prepare_say "installing ${packages[*]}"
+        if conda_create "$dir" "${packages[@]}"; then
+            echo "${packages[*]}" >"$dir/complete"
+        else
+            prepare_say "continuing without them; they need micromamba"
+        fi
+    fi
+    if [[ $(etcd --version 2>/dev/null) != *"$etcd"* ]]; then
+        extract_etcd "$etcd" "$dir/bin" || prepare_say "continuing without etcd $etcd"
+    fi
+}
+
+# extract_etcd VERSION DIR: conda-forge and Debian 12 only have etcd 3.4, so this takes Debian 13's
+# package from the system's mirror, without adding Debian 13 to the system's sources.
+extract_etcd() (
+    may_use_apt || exit
+    update_package_lists
+    prepare_say "extracting etcd $1 from Debian 13's package"
+    scratch=$(mktemp -d) && cd "$scratch" || exit
+    trap 'rm -rf "$scratch"' EXIT
+    # shellcheck disable=SC2016 # apt expands this.
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >s.list
+    mkdir -p lists/partial
+    apt=(timeout 600 apt-get -qq -o Dir::Etc::sourcelist="$PWD/s.list" -o Dir::Etc::sourceparts=-)
+    apt+=(-o Dir::State::lists="$PWD/lists" -o Dir::Cache="$PWD")
+    "${apt[@]}" update && "${apt[@]}" download "etcd-server=$1-*" && dpkg -x ./*.deb . &&
+        install -D usr/bin/etcd "$2/etcd"
+)
+
 # TypeScript checks the page's JavaScript against its JSDoc.
 prepare_typescript() { prepare_npm "$kvs_tools/typescript" typescript 7.1.2; }
 
