@@ -5,13 +5,17 @@
 //! failed attempt may still have reached a voter. So may a copy of a batch that was forwarded to
 //! another proposer. The register's dedup entries make sure that a batch takes effect only once.
 
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
@@ -60,6 +64,25 @@ pub(super) struct ForwardedBatch {
     pub(super) respond: oneshot::Sender<Answers>,
 }
 
+/// The replies that other voters still owe for this node's batch, although it has stopped waiting.
+#[derive(Default)]
+struct LateReplies(Mutex<FuturesUnordered<BoxFuture<'static, Option<Answers>>>>);
+
+impl LateReplies {
+    /// Returns the first answers. Adding a reply wakes nobody, so poll this after whatever adds them.
+    async fn answers(&self) -> Answers {
+        poll_fn(|context| {
+            while let Poll::Ready(Some(reply)) = self.0.lock().poll_next_unpin(context) {
+                if let Some(answers) = reply {
+                    return Poll::Ready(answers);
+                }
+            }
+            Poll::Pending
+        })
+        .await
+    }
+}
+
 pub(super) struct Round {
     shared: Arc<QuorumShared>,
     register: Register,
@@ -70,6 +93,7 @@ pub(super) struct Round {
     kept: Option<Ballot>,
     /// Whether this node's batch has been proposed or forwarded.
     is_in_doubt: bool,
+    late: Arc<LateReplies>,
     /// What is to blame if time runs out, unless that is a missing majority.
     obstacle: Option<String>,
 }
@@ -90,8 +114,16 @@ impl Round {
         let effects: Vec<_> = requests.iter().map(|it| it.task.has_effect()).collect();
         let batch = shared.batch(&view, requests).await;
         let own = batch.map(Arc::new).zip(deadline);
-        let mut round =
-            Self { shared, register, own, forwarded, kept, is_in_doubt: false, obstacle: None };
+        let mut round = Self {
+            shared,
+            register,
+            own,
+            forwarded,
+            kept,
+            is_in_doubt: false,
+            late: Arc::default(),
+            obstacle: None,
+        };
         let answers = round.decide(view).await;
         // Answers come from a chosen state, whose dedup entry stops every other copy of the batch.
         // A request that they leave out can therefore be made again.
@@ -113,6 +145,7 @@ impl Round {
     /// Returns the answers to this node's batch, or `None` if it has to give up.
     async fn decide(&mut self, mut view: QuorumView) -> Option<Answers> {
         let shared = Arc::clone(&self.shared);
+        let late = Arc::clone(&self.late);
         let forwarded_deadline = self.forwarded.iter().map(|pending| pending.deadline).max();
         let deadline = self.own.as_ref().map(|(_, deadline)| *deadline).or(forwarded_deadline)?;
         loop {
@@ -121,6 +154,7 @@ impl Round {
                 // Nothing may be proposed after the deadline, so that comes first.
                 () = sleep_until(deadline) => return None,
                 outcome = self.reach_consensus(&view) => outcome,
+                answers = late.answers() => Some(RoundOutcome::Answered(answers)),
                 _ = shared.store.votes().await_view(|now| *now != view) => None,
             };
             match outcome {
@@ -236,7 +270,7 @@ impl Round {
     }
 
     /// Sends this node's batch to another voter. Returns `None` without prompt answers.
-    async fn forward(&mut self, to: &Peer, view: &QuorumView) -> Option<Answers> {
+    async fn forward(&mut self, to: &Arc<Peer>, view: &QuorumView) -> Option<Answers> {
         debug_assert!(
             self.forwarded.is_empty(),
             "forwarded batches would wait for an answer that never comes"
@@ -246,22 +280,41 @@ impl Round {
         self.is_in_doubt = true;
         self.shared.count_attempt("forwarded");
         let rpc = Rpc::Batch(self.register, batch);
-        let reply = self.shared.send(to, view.config_id, rpc, deadline);
-        let (shared, began) = (&self.shared, self.shared.clock.instant());
-        // The patience grows if the disks turn out to be slow.
-        let limit = || began + shared.patience_with_proposer(&view.config);
-        let impatience = async {
-            while shared.clock.instant() < limit() {
-                sleep_until(limit().min(shared.clock.instant() + POLL_EVERY)).await;
-            }
-        };
-        tokio::select! {
-            biased;
-            reply = reply => match reply? {
+        let (shared, peer, config) = (Arc::clone(&self.shared), Arc::clone(to), view.config_id);
+        let mut reply = Box::pin(async move {
+            match shared.send(&peer, config, rpc, deadline).await? {
                 RpcReply::Answers(answers) => Some(answers),
                 _ => None,
-            },
-            () = impatience => None,
+            }
+        });
+        tokio::select! {
+            biased;
+            answers = &mut reply => return answers,
+            () = self.lose_patience(to, &view.config) => {}
+        }
+        self.late.0.lock().push(reply);
+        None
+    }
+
+    /// Returns once it is time to do without `proposer`. Interrupting it would waste its work, so the
+    /// wait starts afresh whenever it makes progress. It may never have got the batch, so the wait
+    /// at most doubles.
+    async fn lose_patience(&self, proposer: &Peer, config: &VoterConfig) {
+        let (shared, seat) = (&self.shared, config.seat(proposer.channel.id));
+        let began = shared.clock.instant();
+        let (mut last, mut moved_at) = (shared.store.votes().vote(config, self.register), began);
+        loop {
+            // The patience grows if the disks turn out to be slow.
+            let patience = shared.patience_with_proposer(config);
+            let (now, limit) = (shared.clock.instant(), moved_at.min(began + patience) + patience);
+            if now >= limit {
+                return;
+            }
+            sleep_until(limit.min(now + POLL_EVERY)).await;
+            let state @ (vote, _) = shared.store.votes().vote(config, self.register);
+            if state != last && Some(vote.promised.seat) == seat {
+                (last, moved_at) = (state, shared.clock.instant());
+            }
         }
     }
 

@@ -144,3 +144,15 @@ fn a_key_with_ten_thousand_uuids_stays_available_while_a_distant_voter_catches_u
         });
     }
 }
+
+#[test]
+#[ignore = "slow"]
+fn voters_on_lossy_links_do_not_keep_interrupting_each_other() {
+    in_virtual_time(0, async {
+        let mut run = Run::found(0).await;
+        let keys = run.write_through_each_member().await;
+        let absence =
+            Absence { uuids: 50, values: (500, 2_000), misses_all: true, kbit: 500, loss: 0.03 };
+        run.check_catch_up(absence, &keys).await;
+    });
+}
