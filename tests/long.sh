@@ -109,8 +109,8 @@ build_environment
 #
 # A `source` check builds what it tests. In a release, a `binary` check tests the release build.
 checks='
-    liveness    source  KVS_SIM_SEEDS=200
-    strong      source  KVS_SIM_SEEDS=150
+    liveness    source  KVS_SIM_SEEDS=500
+    strong      source  KVS_SIM_SEEDS=400
     sim         source  KVS_SIM_SEEDS=200
     sites       source  KVS_SIM_SEEDS=100
     sessions    source  KVS_SIM_SEEDS=40
