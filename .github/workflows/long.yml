@@ -88,6 +88,12 @@ jobs:
       - if: matrix.suite == 'fuzz'
         run: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools
       - run: tests/long.sh ${{ matrix.suite }}
+        # Nobody waits for these jobs, so they search for longer than a release's checks do.
+        env:
+          KVS_CHAOS_ROUNDS: 10
+          KVS_FUZZ_SECONDS: 600
+          KVS_RULES_DEPTH: 6
+          KVS_SIM_MINUTES: 60
       - if: failure() && matrix.suite == 'fuzz'
         uses: actions/upload-artifact@v4
         with:

@@ -118,6 +118,8 @@ def main():
         os.environ.update(CARGO_MANIFEST_DIR=copy, KVS_SIM_FIRST="0", RUST_BACKTRACE="0")
         # Property tests play the same cases as in CI, and need not shrink a failure.
         os.environ.update(PROPTEST_RNG_SEED="1", PROPTEST_MAX_SHRINK_ITERS="0")
+        # A time limit would make each simulation run for that long.
+        os.environ.pop("KVS_SIM_MINUTES", None)
         switch = Path(copy, SWITCH_FILE)
         for lib in Path().glob("src/*/lib.rs"):
             sources[lib] = "#![allow(warnings)]\n" + sources[lib] + SWITCH % json.dumps(str(switch))
