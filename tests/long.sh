@@ -105,7 +105,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 build_environment
 
 # The checks of a release, with their default sizes. The environment overrides a size. On two cores,
-# all of them together must fit into half a working day, or nobody would run them.
+# all of them together must fit into a working day, or nobody would run them.
 #
 # A `source` check builds what it tests. In a release, a `binary` check tests the release build.
 checks='
