@@ -167,7 +167,9 @@ impl Run {
         for (at, event) in plan.events {
             self.world.plan_at(start + at, Action::Begin(event));
         }
+        let mut generations = BTreeMap::new();
         while Instant::now() < start + plan.lasting {
+            let step_began = Instant::now();
             while let Some(entry) = self.world.agenda.first_entry()
                 && entry.key().0 <= Instant::now()
             {
@@ -182,6 +184,13 @@ impl Run {
             self.operate();
             self.world.check_panics();
             sleep(STEP).await;
+            for up in self.world.up() {
+                let now = up.store.votes().view().config.seed;
+                if let Some(old) = generations.insert(up.identity.node, now).filter(|it| *it != now)
+                {
+                    self.book().note_departure(old, step_began);
+                }
+            }
         }
     }
 

@@ -75,6 +75,8 @@ pub struct Book {
     /// Each generation has its own keys, because a recovery may lose writes.
     groups: BTreeMap<u64, Vec<Group>>,
     calls: BTreeMap<Key, Vec<Call>>,
+    /// The generations that a node has left, each with the earliest and latest time of that.
+    departures: Vec<(u64, Duration, Duration)>,
     requests: u64,
     /// Requests with a uuid that any client may send again.
     repeatable: Vec<Request>,
@@ -88,6 +90,7 @@ impl Book {
             start,
             groups: BTreeMap::new(),
             calls: BTreeMap::new(),
+            departures: Vec::new(),
             requests: 0,
             repeatable: Vec::new(),
             may_expire_early: false,
@@ -97,6 +100,19 @@ impl Book {
 
     pub fn count(&mut self, kind: &'static str, has_happened: bool) {
         *self.counts.entry(kind).or_default() += u64::from(has_happened);
+    }
+
+    /// Notes that a node has left `generation` at some moment `since` then.
+    pub fn note_departure(&mut self, generation: u64, since: Instant) {
+        self.departures.push((generation, since - self.start, self.start.elapsed()));
+    }
+
+    /// Whether a voter may have taken the call in one generation and decided it in the next. The
+    /// node that relayed the call need not know that, for example if its disk is failing.
+    fn spans_recovery(&self, key: &Key, call: &Call) -> bool {
+        self.departures.iter().any(|&(generation, earliest, latest)| {
+            generation == generation_of(key) && call.began <= latest && earliest <= call.ended
+        })
     }
 
     pub fn keys(&self) -> Vec<Key> {
@@ -112,7 +128,10 @@ impl Book {
 
     fn histories(&self) -> BTreeMap<Key, Vec<Call>> {
         let mut histories = self.calls.clone();
-        for calls in histories.values_mut() {
+        for (key, calls) in &mut histories {
+            for call in calls.iter_mut().filter(|call| self.spans_recovery(key, call)) {
+                (call.response, call.ended) = (Response::InDoubt, Duration::MAX);
+            }
             calls.retain(|call| call.operation != Operation::Get || call.ended < Duration::MAX);
             for call in calls.iter_mut().filter(|_| self.may_expire_early) {
                 call.lifetime = call.lifetime.map(|_| Duration::ZERO);
