@@ -14,7 +14,7 @@ use std::process::Command;
 use kvs_runtime::clock::Clock;
 use rand::RngExt;
 
-use crate::support::{SOON, eventually};
+use crate::support::{SOON, ensure, eventually};
 
 const EXT4_IOC_SHUTDOWN: c_ulong = 0x8004_587D;
 const EXT4_GOING_FLAGS_NOLOGFLUSH: u32 = 2;
@@ -36,7 +36,6 @@ impl Ext4 {
     /// Creates and mounts a file system in `dir`, which requires root.
     pub fn new(dir: &Path) -> Result<Self, String> {
         let disk = Self { image: dir.join("image"), root: dir.join("disk") };
-        fs::create_dir(&disk.root).expect("a directory");
         run(Command::new("mkfs.ext4").arg("-q").arg(&disk.image).arg("8G"))?;
         disk.mount()?;
         Ok(disk)
@@ -55,11 +54,20 @@ impl Ext4 {
         // A process that another test is spawning may briefly hold a copy of the descriptor.
         eventually(SOON, "it is unmounted", async || run(Command::new("umount").arg(&self.root)))
             .await;
+        // A mount namespace that another test has made meanwhile has a copy of the mount. While any
+        // copy exists, `mount` reuses the dead file system. Removing the directory detaches them all.
+        fs::remove_dir(&self.root).expect("it is no longer a mount point");
+        eventually(SOON, "the loop device is released", async || {
+            let devices = run(Command::new("losetup").arg("--associated").arg(&self.image))?;
+            ensure(devices.is_empty(), || devices.clone())
+        })
+        .await;
         self.mount().expect("it is mounted again");
     }
 
     fn mount(&self) -> Result<(), String> {
-        run(Command::new("mount").args(["-o", "loop"]).args([&self.image, &self.root]))
+        fs::create_dir(&self.root).expect("a directory");
+        run(Command::new("mount").args(["-o", "loop"]).args([&self.image, &self.root])).map(drop)
     }
 }
 
@@ -83,9 +91,12 @@ pub fn write_back_some_pages(path: &Path) {
     }
 }
 
-fn run(command: &mut Command) -> Result<(), String> {
+/// Returns the command's output, or its error message.
+fn run(command: &mut Command) -> Result<String, String> {
     match command.output() {
-        Ok(ended) if ended.status.success() => Ok(()),
+        Ok(ended) if ended.status.success() => {
+            Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+        }
         Ok(ended) => Err(String::from_utf8_lossy(&ended.stderr).into_owned()),
         Err(error) => Err(error.to_string()),
     }
