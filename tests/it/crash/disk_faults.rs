@@ -11,6 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kvs_runtime::clock::Clock;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use rand::{Rng, RngExt, SeedableRng};
 use reqwest::Method;
 use serde_json::json;
@@ -24,6 +25,8 @@ use crate::support::{
 
 /// How many calls CI samples. `long.sh crash` tries them all.
 const SAMPLES: usize = 16;
+/// How many nodes share the calls of a long run.
+const NODES: usize = 6;
 /// Value sizes for inline and blob storage.
 const SMALL: usize = 100;
 const APART: usize = 20_000;
@@ -412,33 +415,37 @@ async fn the_node_reports_and_survives_disk_faults() {
         *calls = rounds.faults.calls() - before;
         assert!(*calls > 30, "{calls} calls");
     }
-    rounds.script.named.clear();
-    let mut played = 0;
-    if scale() > 1 {
-        let all = (0..LARGE.len()).flat_map(|size| (0..calls[size]).map(move |at| (size, at)));
-        for (size, after) in all {
-            for kind in KINDS {
-                let again = rounds.draw_again(kind);
-                rounds = rounds.round(LARGE[size], after, kind, again).await;
-                played += 1;
-            }
+    drop(rounds);
+    let mut cases = Vec::new();
+    for (calls, large) in calls.into_iter().zip(LARGE) {
+        for after in 0..calls {
+            cases.extend(KINDS.map(|kind| (large, after, kind)));
         }
-    } else {
-        let mut rng = StdRng::seed_from_u64(1);
-        while played < SAMPLES {
-            let size = rng.random_range(0..LARGE.len());
-            let after = rng.random_range(0..calls[size]);
-            let kind = KINDS[rng.random_range(0..KINDS.len())];
-            let again = rounds.draw_again(kind);
-            rounds = rounds.round(LARGE[size], after, kind, again).await;
-            played += 1;
+    }
+    cases.shuffle(&mut StdRng::seed_from_u64(1));
+    if scale() == 1 {
+        cases.truncate(SAMPLES);
+    }
+    // A round mostly waits for its node to recover, so several nodes share a long run. Each gets a
+    // thread, because verifying a data directory blocks.
+    let runtime = tokio::runtime::Handle::current();
+    std::thread::scope(|scope| {
+        for cases in cases.chunks(cases.len().div_ceil(NODES).max(SAMPLES)) {
+            scope.spawn(|| runtime.block_on(fail_in_turn(cases)));
         }
+    });
+}
+
+/// Plays a round for each case on one new node. See [`Rounds::round`].
+async fn fail_in_turn(cases: &[(usize, u64, Kind)]) {
+    let mut rounds = Rounds::begin().await.expect("the first node had a C compiler");
+    for &(large, after, kind) in cases {
+        let again = rounds.draw_again(kind);
+        rounds = rounds.round(large, after, kind, again).await;
     }
     let Rounds { script, fired, .. } = rounds;
     let (unknown, refused) = (script.unknown, script.refused);
-    eprintln!(
-        "{played} rounds of {calls:?} calls: {unknown} unknown, {refused} refused, {fired:?}"
-    );
+    eprintln!("{} rounds: {unknown} unknown, {refused} refused, {fired:?}", cases.len());
     assert!(unknown > 0 && refused > 0, "no fault was noticed");
     // Expect failures in open, write, sync and allocate.
     assert!(scale() == 1 || fired.len() > 3, "little has failed: {fired:?}");
