@@ -141,7 +141,7 @@ checks='
     fuzz        source  KVS_FUZZ_SECONDS=30
 '
 # The results of a release's checks hold for as long as these files stay the same.
-product=(.cargo Cargo.lock Cargo.toml deploy src ':!*.md' ':!deploy/docs')
+product=(.cargo Cargo.lock Cargo.toml deploy src ':!*.md' ':!deploy/docs' ':!src/*/tests/*' ':!src/*/tests.rs')
 results=$(realpath -m "$CARGO_TARGET_DIR/release-checks")
 
 stop() {
