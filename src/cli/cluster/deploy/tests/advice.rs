@@ -130,7 +130,8 @@ impl Reader<'_> {
             self.overwrite.extend(self.named(said, "up --overwrite @"));
             self.todo.push("up".to_owned());
         } else {
-            return has(&["run this command again", "cannot be reached"]);
+            // A node may be back already, because the other operator has just started it.
+            return has(&["run this command again", "cannot be reached", "bring it back first"]);
         }
         true
     }
