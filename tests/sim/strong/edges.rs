@@ -287,7 +287,12 @@ fn a_list_does_not_show_a_value_that_a_recovery_has_left_behind() {
         quorum.recover(&names([1]), true, || async { Ok(()) }).await.expect("it is forced");
         cluster.0.network().uncut(cut);
         cluster.node(0).store.votes().await_view(|it| it.config.generation == 2).await;
-        assert_eq!(cluster.list(0, "strong/a/").await.len(), 0);
+        // A list only uses the replica once the node is connected to the new voter, and the orphan
+        // is deleted soon after that.
+        for _ in 0..100 {
+            assert_eq!(cluster.list(0, "strong/a/").await.len(), 0);
+            sleep(SECOND / 10).await;
+        }
     });
 }
 
