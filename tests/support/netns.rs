@@ -74,7 +74,7 @@ pub fn end_with_the_outside() {
 }
 
 /// Runs a command with `input`. On failure, returns its output as the error.
-fn run(command: &mut Command, input: &str) -> Result<String, String> {
+pub fn run(command: &mut Command, input: &str) -> Result<String, String> {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().map_err(|e| format!("{:?}: {e}", piped.get_program()))?;
     let mut stdin = child.stdin.take();

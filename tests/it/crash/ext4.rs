@@ -14,6 +14,7 @@ use std::process::Command;
 use kvs_runtime::clock::Clock;
 use rand::RngExt;
 
+use crate::support::netns::run;
 use crate::support::{SOON, ensure, eventually};
 
 const EXT4_IOC_SHUTDOWN: c_ulong = 0x8004_587D;
@@ -36,7 +37,7 @@ impl Ext4 {
     /// Creates and mounts a file system in `dir`, which requires root.
     pub fn new(dir: &Path) -> Result<Self, String> {
         let disk = Self { image: dir.join("image"), root: dir.join("disk") };
-        run(Command::new("mkfs.ext4").arg("-q").arg(&disk.image).arg("8G"))?;
+        run(Command::new("mkfs.ext4").arg("-q").arg(&disk.image).arg("8G"), "")?;
         disk.mount()?;
         Ok(disk)
     }
@@ -52,13 +53,15 @@ impl Ext4 {
         assert_eq!(status, 0, "{}", io::Error::last_os_error());
         drop(root);
         // A process that another test is spawning may briefly hold a copy of the descriptor.
-        eventually(SOON, "it is unmounted", async || run(Command::new("umount").arg(&self.root)))
-            .await;
+        eventually(SOON, "it is unmounted", async || {
+            run(Command::new("umount").arg(&self.root), "")
+        })
+        .await;
         // A mount namespace that another test has made meanwhile has a copy of the mount. While any
         // copy exists, `mount` reuses the dead file system. Removing the directory detaches them all.
         fs::remove_dir(&self.root).expect("it is no longer a mount point");
         eventually(SOON, "the loop device is released", async || {
-            let devices = run(Command::new("losetup").arg("--associated").arg(&self.image))?;
+            let devices = run(Command::new("losetup").arg("--associated").arg(&self.image), "")?;
             ensure(devices.is_empty(), || devices.clone())
         })
         .await;
@@ -67,14 +70,15 @@ impl Ext4 {
 
     fn mount(&self) -> Result<(), String> {
         fs::create_dir(&self.root).expect("a directory");
-        run(Command::new("mount").args(["-o", "loop"]).args([&self.image, &self.root])).map(drop)
+        run(Command::new("mount").args(["-o", "loop"]).args([&self.image, &self.root]), "")
+            .map(drop)
     }
 }
 
 impl Drop for Ext4 {
     fn drop(&mut self) {
         // It may never have been mounted.
-        let _ = run(Command::new("umount").arg("-l").arg(&self.root));
+        let _ = run(Command::new("umount").arg("-l").arg(&self.root), "");
     }
 }
 
@@ -88,16 +92,5 @@ pub fn write_back_some_pages(path: &Path) {
             let flags = SYNC_FILE_RANGE_WRITE_AND_WAIT;
             assert_eq!(sync_file_range(file.as_raw_fd(), page * PAGE_BYTES, PAGE_BYTES, flags), 0);
         }
-    }
-}
-
-/// Returns the command's output, or its error message.
-fn run(command: &mut Command) -> Result<String, String> {
-    match command.output() {
-        Ok(ended) if ended.status.success() => {
-            Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
-        }
-        Ok(ended) => Err(String::from_utf8_lossy(&ended.stderr).into_owned()),
-        Err(error) => Err(error.to_string()),
     }
 }
