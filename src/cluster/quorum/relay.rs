@@ -33,6 +33,8 @@ const DRAIN_WAIT: Duration = Duration::from_secs(1);
 const RECONNECT_POLL: Duration = Duration::from_millis(20);
 
 /// Names one relayed write at one voter.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct WriteId {
     /// The voter's uptime at which it forgets the write. It cannot begin the write any later.

@@ -23,6 +23,8 @@ const COMMIT_TIME_STEP: Duration = Duration::from_millis(200);
 const SLOW_DIVISOR: u32 = 10;
 
 /// What a voter can do for strong requests.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct VoterHealth {
     /// It has the registers, a working disk and a good clock.

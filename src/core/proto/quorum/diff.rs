@@ -17,6 +17,8 @@ const CHUNK_BYTES_MAX: usize = 16 << 10;
 
 /// Asks a voter how its accepted state differs from the sender's. This is the only request on a
 /// catch-up stream, and the reply is a [`StateDiff`].
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct DiffRequest {
     /// The configuration that the sender is working under.
@@ -29,6 +31,8 @@ pub struct DiffRequest {
 }
 
 /// A whole state, without the rows that the receiver already has.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct StateDiff {
     state: Proposal,
