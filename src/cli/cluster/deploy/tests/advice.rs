@@ -61,11 +61,14 @@ impl Reader<'_> {
         &mut self.world.operators[self.operator].inventory.nodes
     }
 
-    /// Whether every listed host is dead, or is the one that the command gives up.
+    /// Whether every listed host is dead, has no data, or is the one that the command gives up.
     fn has_no_member(&mut self) -> bool {
         let command = self.todo.last().cloned().unwrap_or_default();
         self.nodes().clone().iter().all(|name| {
-            self.world.machines[name].is_dead || command.contains(&format!("remove {name}"))
+            let machine = &self.world.machines[name];
+            machine.is_dead
+                || !machine.facts.has_data
+                || command.contains(&format!("remove {name}"))
         })
     }
 
