@@ -549,7 +549,9 @@ def outcomes(request, language, project_for):
     """Starts the selected cases of a language, and returns a future for each."""
     tests = [it.callspec.params for it in request.session.items if it.originalname == "test_case"]
     cases = [test["case"] for test in tests if test["language"] == language]
-    with Cluster("n1", "n2") as cluster, Cluster("n3", tokens=True) as other:
+    # The proxies make the faults. A busy machine must not add its own by timing out a strong request.
+    patient = {"quorum.timeout": "60s"}
+    with Cluster("n1", "n2", settings=patient) as cluster, Cluster("n3", tokens=True) as other:
         caller = start_caller(language, cluster, project_for)
         nodes = cluster.start() + other.start()
 
