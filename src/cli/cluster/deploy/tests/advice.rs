@@ -20,6 +20,8 @@ pub(super) fn follow(world: &mut World, operator: usize, command: &str, said: &s
     let (mut story, mut outcome) = (vec![command.to_owned()], Err(said.to_owned()));
     loop {
         story.push(outcome.clone().unwrap_or_else(|said| said));
+        let has_data = |name: &String| reader.world.machines[name].facts.has_data;
+        assert!(with_data.iter().all(has_data), "the advice wiped a host:\n{}", story.join("\n"));
         match outcome {
             // `status` only warns of the voters.
             Ok(said) if reader.todo.len() == 1 && said.contains("run: deploy/cluster.sh up") => {
@@ -40,7 +42,6 @@ pub(super) fn follow(world: &mut World, operator: usize, command: &str, said: &s
         story.push(format!("$ {line}"));
     }
     let (nodes, story) = (&world.operators[operator].inventory.nodes, story.join("\n"));
-    assert!(with_data.iter().all(|name| world.machines[name].facts.has_data), "{story}");
     assert!(nodes.iter().all(|name| world.reached_by(&nodes[0]).contains(name)), "{story}");
     assert!(world.voters.iter().all(|voter| nodes.contains(voter)), "{story}");
     assert!(nodes.len() < 3 || world.voters.len() >= 3, "{story}");
