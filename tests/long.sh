@@ -133,7 +133,7 @@ checks='
     outside     binary
     consul      binary  KVS_TEST_SCALE=3
     page        binary  KVS_PAGE_KEYS=1000000 KVS_PAGE_SECONDS=120
-    deploy      binary  KVS_SIM_SEEDS=100 KVS_TEST_SCALE=2
+    deploy      binary  KVS_SIM_SEEDS=100
     hosts       binary
     kubernetes  binary
     containers  binary

@@ -38,5 +38,4 @@ def pytest_terminal_summary(terminalreporter):
     reports = terminalreporter.getreports("passed") + terminalreporter.getreports("failed")
     counts = [n for report in reports for name, n in report.user_properties if name == "cases"]
     if counts:
-        chosen, possible = map(sum, zip(*counts))
-        terminalreporter.write_line(f"failed calls: {chosen} of {possible} cases were chosen")
+        terminalreporter.write_line(f"cases of a failing call: {sum(counts)}")

@@ -1,24 +1,17 @@
 """Fails the remote calls of each command in turn, before or after their effect.
 
 The command must report the failure, a rerun must complete it, and no step may revive a credential
-or stop a majority of the voters. KVS_SIM_SEED chooses a sample of the cases, and a KVS_TEST_SCALE
-of 2 or more runs them all.
+or stop a majority of the voters. This is too slow for CI; run it with `tests/long.sh deploy`.
 
 Each scenario prepares one run of its command, yields the command, and then checks its goal.
 """
 
 import filecmp
-import os
-import random
 import re
 import shutil
 
 import pytest
 from rig import eventually
-
-SAMPLE = 1
-SEED = os.environ.get("KVS_SIM_SEED", "1")
-RUN_ALL = float(os.environ.get("KVS_TEST_SCALE", "1")) >= 2
 
 
 def start_over(world):
@@ -225,9 +218,7 @@ def test_a_failed_call(world, scenario, record_property):
         for call in range(1, count + 1)
         for when in ["before", "after"]
     ]
-    chance = random.Random(f"{SEED} {scenario.__name__}")
-    chosen = cases if RUN_ALL else chance.sample(cases, min(SAMPLE, len(cases)))
-    record_property("cases", (len(chosen), len(cases)))
-    for case in chosen:
-        print(f"=== KVS_SIM_SEED={SEED}: place, call and moment {case}")
+    record_property("cases", len(cases))
+    for case in cases:
+        print(f"=== place, call and moment: {case}")
         play(world, scenario, case)
