@@ -1,7 +1,7 @@
 //! The rules of a voter that random schedules rarely put to the test.
 
 use super::*;
-use kvs_core::model::Timestamp;
+use kvs_core::model::{TextPrefix, Timestamp};
 use kvs_core::proto::quorum::{
     Base, Head, Proposal, Register, RequestKind, StatePage, Voter, VoterConfig, VoterReply,
     VoterRequest,
@@ -119,6 +119,29 @@ async fn a_late_copy_of_a_batch_changes_nothing_even_if_the_first_was_refused() 
     let [original, copy] =
         [1, 2].map(|at| decision.answers[at][0].as_ref().unwrap().version.unwrap());
     assert_eq!(original, copy);
+}
+
+#[tokio::test]
+async fn a_voter_tells_a_list_of_a_write_that_its_replica_does_not_have_yet() {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let (store, config) = (&opened.store, Arc::new(found(&opened.store).await));
+    let list = || ask(store, &config, RequestKind::Registers(TextPrefix::from("strong/")));
+    assert_eq!(list().await, VoterReply::Registers(Vec::new()));
+
+    let register = config.register(&key("strong/k"));
+    let attempt = StrongAttempt {
+        register,
+        ballot: config.first_ballot(),
+        config: config.clone(),
+        base: Base::Own(None),
+        batches: vec![batch(&config, store.identity().node, 1, put("strong/k", b"1"))],
+        time: VoterTime::at(Timestamp::saturating(START)),
+    };
+    let proposal = store.votes().decide(attempt).await.unwrap().unwrap().proposal;
+    let accept = RequestKind::Accept(register, Box::new(proposal));
+    assert_eq!(ask(store, &config, accept).await, VoterReply::Accepted);
+    assert!(store.head(&key("strong/k")).unwrap().is_none(), "the write is not published");
+    assert_eq!(list().await, VoterReply::Registers(vec![register]));
 }
 
 #[tokio::test]
