@@ -173,7 +173,7 @@ build_debug() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --bin kvs --test
 release=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/release/kvs}
 build_release() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --release --bin kvs; }
 
-# CI uses fixed seeds, so that it never fails by chance. Fresh ones are tried here.
+# CI uses fixed seeds, so that a failure points to the change under test. Fresh ones are tried here.
 fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
 
 run_sim() { simulate fresh_seeds_violate_no_promise; }
