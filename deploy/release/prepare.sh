@@ -337,7 +337,8 @@ use_prebuilt_rocksdb() {
         touch "$dir/complete"
     fi
     prepare_say "using the RocksDB in $dir; set KVS_ROCKSDB=source to compile it instead"
-    export ROCKSDB_LIB_DIR=$dir/lib RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=-Wl,-rpath,$dir/lib"
+    # RUSTFLAGS replaces the flags in .cargo/config.toml.
+    export ROCKSDB_LIB_DIR=$dir/lib RUSTFLAGS="${RUSTFLAGS:---cfg tokio_unstable} -Clink-arg=-Wl,-rpath,$dir/lib"
 }
 
 # Installs dependencies and sets up the environment, or exits with status 2.

@@ -25,7 +25,7 @@ use crate::faults::Action;
 use crate::node::Api;
 use crate::plan::{DAY, Event, Noise, Plan, pick};
 use crate::world::{World, in_virtual_time};
-use crate::{many, number, regressions};
+use crate::{many, regressions};
 use checker::{History, Lock};
 use client::Client;
 use workload::Actor;
@@ -249,8 +249,5 @@ fn fresh_seeds_keep_the_promises() {
 #[test]
 #[ignore = "slow"]
 fn one_seed() {
-    let seed = number("KVS_SIM_SEED").unwrap_or(1);
-    let outcome = play(seed);
-    println!("{outcome:#?}");
-    assert_eq!(play(seed), outcome, "time or entropy leaks into the simulation");
+    many::replay(&[1, 2], play);
 }

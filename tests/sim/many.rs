@@ -1,6 +1,7 @@
 //! Runs many seeds in parallel and summarises their coverage.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -57,6 +58,27 @@ pub fn play_seeds<T: Send>(seeds: u64, play: fn(u64) -> T) -> Vec<T> {
     println!("{seeds} seeds from {first}");
     assert!(failed.is_empty(), "these seeds violate a promise: {failed:?}");
     outcomes
+}
+
+/// Plays `KVS_SIM_SEED`, or else each of the `usual` seeds, twice. Prints the outcome, which has to
+/// include a trace.
+///
+/// # Panics
+/// If the two outcomes of a seed differ.
+pub fn replay<T: PartialEq + Debug>(usual: &[u64], play: fn(u64) -> T) {
+    for seed in number("KVS_SIM_SEED").map_or_else(|| usual.to_vec(), |seed| vec![seed]) {
+        let outcome = play(seed);
+        println!("seed {seed}: {outcome:#?}");
+        if cfg!(tokio_unstable) {
+            assert_eq!(
+                play(seed),
+                outcome,
+                "seed {seed}: time or entropy leaks into the simulation"
+            );
+        } else {
+            println!("SKIPPED: the replay, because RUSTFLAGS lacks `--cfg tokio_unstable`");
+        }
+    }
 }
 
 /// Prints what happened in the runs.

@@ -3,8 +3,8 @@
 //! Clients write on every node, an operator changes scopes, hubs and quotas, and a thief forges
 //! messages. The [`audit`] checks every commit. Once the faults end, each site must come to hold
 //! exactly its share of what the members hold. Replay a seed with
-//! `KVS_SIM_SEED=N cargo test --test sim sites::one_seed`. Every fourth one also plays [`health`] and
-//! [`lifetimes`].
+//! `KVS_SIM_SEED=N cargo test --test sim sites::one_seed -- --ignored`. Every fourth one also plays
+//! [`health`] and [`lifetimes`].
 
 mod ageing;
 mod audit;
@@ -26,7 +26,7 @@ use rand::{RngExt, SeedableRng};
 use crate::plan::{DAY, Load, Noise, Plan, pick};
 use crate::topology::{Ingress, Location, Rate};
 use crate::world::in_virtual_time;
-use crate::{many, number, regressions};
+use crate::{many, regressions};
 use fleet::Fleet;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -134,10 +134,9 @@ fn fresh_seeds_keep_the_promises() {
 #[test]
 #[ignore = "slow"]
 fn one_seed() {
-    let seed = number("KVS_SIM_SEED").unwrap_or(1);
-    health::play(seed);
-    lifetimes::play(seed);
-    let outcome = play(seed);
-    println!("{outcome:#?}");
-    assert_eq!(outcome, play(seed), "time or entropy leaks into the simulation");
+    many::replay(&[1, 2, 3], |seed| {
+        health::play(seed);
+        lifetimes::play(seed);
+        play(seed)
+    });
 }

@@ -3,7 +3,7 @@
 //!
 //! Clients on every node use a few keys that share a register. Afterwards each key's history must
 //! be linearizable, all voters must vote, and every node's replica must equal the registers. Replay
-//! a seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed`.
+//! a seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed -- --ignored`.
 
 mod checker;
 pub mod clients;
@@ -28,11 +28,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::lock;
 use crate::faults::Action;
+use crate::many;
 use crate::node::Up;
 use crate::plan::{Event, Plan, pick};
 use crate::topology::Location;
 use crate::world::{World, in_virtual_time};
-use crate::{many, number};
 use clients::{Book, Client};
 
 const STEP: Duration = Duration::from_millis(20);
@@ -87,7 +87,8 @@ fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
     (plan, founder)
 }
 
-fn play(seed: u64) -> Counts {
+/// Returns what happened, and a hash of it.
+fn play(seed: u64) -> (Counts, String) {
     in_virtual_time(seed, async {
         let mut run = Run::new(seed);
         run.trouble().await;
@@ -100,7 +101,7 @@ fn play(seed: u64) -> Counts {
         let forwarded =
             |up: &Up| up.metrics.quorum_attempts.get_or_create(&[("outcome", "forwarded")]).get();
         counts.insert("forwarded batches", run.world.up().map(forwarded).sum());
-        counts
+        (counts, run.world.network().trace())
     })
 }
 
@@ -390,7 +391,7 @@ fn a_few_fresh_seeds_are_linearizable() {
 #[ignore = "slow"]
 fn fresh_seeds_are_linearizable() {
     let mut counts = Counts::new();
-    let outcomes = many::play_seeds(40, play);
+    let outcomes = many::play_seeds(40, |seed| play(seed).0);
     for (kind, count) in outcomes.iter().flatten() {
         *counts.entry(kind).or_default() += count;
     }
@@ -412,5 +413,5 @@ fn fresh_seeds_are_linearizable() {
 #[test]
 #[ignore = "slow"]
 fn one_seed() {
-    println!("{:#?}", play(number("KVS_SIM_SEED").unwrap_or(1)));
+    many::replay(&[0, 3, 4], play);
 }

@@ -104,11 +104,11 @@ pub fn run(plan: Plan) -> Outcome {
 /// Runs `work` on one thread in virtual time.
 pub fn in_virtual_time<T>(seed: u64, work: impl Future<Output = T>) -> T {
     panics::watch();
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_time()
-        .start_paused(true)
-        .build()
-        .expect("a runtime");
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    // tokio wakes the waiters of a `watch` channel in a random order.
+    #[cfg(tokio_unstable)]
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+    let runtime = builder.enable_time().start_paused(true).build().expect("a runtime");
     let guard = SeedOnPanic(seed);
     let outcome = runtime.block_on(work);
     drop(guard);

@@ -144,7 +144,6 @@ impl Replication {
             connections: Mutex::default(),
             connections_changed: Notify::new(),
             connected: self.connected.clone(),
-            connected_published: Notify::new(),
             waiters: SyncWaiters::default(),
             buffers: TransferBuffers::default(),
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
@@ -169,6 +168,7 @@ impl Replication {
         // Gossip may have published the members before this task started.
         self.members.mark_changed();
         let mut serves = self.syncing.subscribe();
+        let mut connected = self.connected.subscribe();
         let mut poll = Box::pin(sleep(Duration::ZERO));
         let mut next = Box::pin(sleep(peers.jittered(interval)));
         loop {
@@ -182,7 +182,7 @@ impl Replication {
                     let members = self.members.borrow_and_update().clone();
                     peers.follow(&members);
                 }
-                () = shared.connected_published.notified() => {
+                Ok(()) = connected.changed() => {
                     let members = self.members.borrow().clone();
                     peers.follow(&members);
                 }
@@ -228,7 +228,6 @@ async fn publish_connected(shared: Arc<Shared>) {
         if *shared.connected.borrow() != connected {
             shared.statuses.show_connected(&connected);
             shared.connected.send_replace(connected);
-            shared.connected_published.notify_one();
             shared.wake_pushers();
         }
     }

@@ -50,9 +50,6 @@ pub(super) struct Shared {
     pub(super) connections_changed: Notify,
     /// The members whose connections carry data.
     pub(super) connected: watch::Sender<Connected>,
-    /// Tells the main task that `connected` has changed. A second waiter on that channel would be woken
-    /// in random order, which the simulator could not replay.
-    pub(super) connected_published: Notify,
     pub(super) waiters: SyncWaiters,
     pub(super) buffers: TransferBuffers,
     /// The memory for peers' contexts. Has [`RUNS_HELD_MAX`] permits.

@@ -39,7 +39,7 @@ use crate::node::{Install, Up};
 use crate::plan::{DAY, Event, Noise, Plan, pick};
 use crate::strong::clients::{Book, Client};
 use crate::world::{World, in_virtual_time};
-use crate::{many, number, regressions};
+use crate::{many, regressions};
 use faults::Fault;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -504,11 +504,6 @@ fn fresh_seeds_make_progress() {
 #[test]
 #[ignore = "slow"]
 fn one_seed() {
-    let seed = number("KVS_SIM_SEED").unwrap_or(6);
-    let outcome = play(seed);
-    println!("{outcome:#?}");
-    // A new gossip key wakes several tasks through one watch channel, and tokio draws their order.
-    if !outcome.0.contains_key("rotations") {
-        assert_eq!(play(seed), outcome, "time or entropy leaks into the simulation");
-    }
+    // Seed 1 rotates the gossip key, which wakes several tasks at once.
+    many::replay(&[1, 4, 6], play);
 }
