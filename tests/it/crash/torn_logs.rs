@@ -134,6 +134,38 @@ async fn no_record_type_is_worse_than_other_garbage() {
 }
 
 #[tokio::test]
+async fn a_start_that_drops_the_damaged_end_of_the_log_says_how_much() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    node.client.put("/kv/kept", "1").await.expect(201);
+    // A crash between two commits leaves nothing to drop.
+    let mut node = node.kill_and_restart().await;
+    // In the first case the checksum is wrong, and in the second the record seems to be cut off.
+    for (round, damaged_byte) in [20, 5].into_iter().enumerate() {
+        node.client.put("/kv/kept", "1").await.expect(200);
+        // A power cut can take the watermark back, because it is not synced.
+        node.pause();
+        let (log, witness) = (largest(&node, ".log"), largest(&node, ".witness"));
+        let (intact, watermark) = (fs::read(&log).unwrap().len(), fs::read(&witness).unwrap());
+        node.resume();
+        node.client.put("/kv/lost", "1").await.expect(201);
+        node.kill();
+        let mut bytes = fs::read(&log).unwrap();
+        bytes[intact + damaged_byte] ^= 0x40;
+        fs::write(&log, &bytes).unwrap();
+        fs::write(&witness, watermark).unwrap();
+        node = node.restart().await;
+        node.client.get("/kv/lost").await.expect(404);
+        node.logs(&[
+            "WARN",
+            "end of the write-ahead log",
+            &format!("bytes={}", bytes.len() - intact),
+        ])
+        .await;
+        assert_eq!(node.log().matches("end of the write-ahead log").count(), round + 1);
+    }
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn an_open_that_takes_long_says_so() {
     let mut node = Testbed::alone().node("n1", &[]).await;

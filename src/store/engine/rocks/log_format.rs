@@ -21,7 +21,8 @@ use super::{StorageError, dir};
 const BLOCK_BYTES: usize = 32 << 10;
 /// The header has a checksum of four bytes, a length of two, and the type.
 const HEADER_BYTES: usize = 7;
-/// A record that does not fit in its block continues in the next ones, in fragments of these types.
+/// A record that does not fit in its block is cut into fragments of these types.
+const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
 const LAST: u8 = 4;
 const RECYCLABLE: [u8; 6] = [5, 6, 7, 8, 11, 131];
@@ -102,6 +103,43 @@ fn recyclable_types(mut log: impl io::Read) -> Vec<usize> {
         block.clear();
     }
     offsets
+}
+
+/// Returns how many bytes of the write-ahead logs in `dir` come after their last sound record.
+/// RocksDB drops those without saying so.
+pub(super) fn damaged_end_bytes(dir: &Path) -> u64 {
+    let damaged = |path| {
+        let log = File::open(path).ok()?;
+        Some(log.metadata().ok()?.len().saturating_sub(sound_bytes(log) as u64))
+    };
+    dir::numbered(dir, ".log").filter_map(|(_, path)| damaged(path)).sum()
+}
+
+/// Returns where the last whole record ends that has no damage before it.
+fn sound_bytes(mut log: impl io::Read) -> usize {
+    let mut block = Vec::with_capacity(BLOCK_BYTES);
+    let (mut start, mut sound) = (0, 0);
+    while let Ok(1..) = log.by_ref().take(BLOCK_BYTES as u64).read_to_end(&mut block) {
+        let mut at = 0;
+        while let Some((record_type, bytes)) = block.get(at..).and_then(first_record) {
+            if !block.get(at..at + bytes).is_some_and(has_its_checksum) {
+                return sound;
+            }
+            at += bytes;
+            if ![FIRST, MIDDLE].contains(&record_type) {
+                sound = start + at;
+            }
+        }
+        start += block.len();
+        block.clear();
+    }
+    sound
+}
+
+/// The checksum covers the type and the payload, and is stored masked; see RocksDB's `util/crc32c.h`.
+fn has_its_checksum(record: &[u8]) -> bool {
+    let checksum = crc32c::crc32c(record.get(HEADER_BYTES - 1..).unwrap_or_default());
+    record.starts_with(&checksum.rotate_right(15).wrapping_add(0xa282_ead8).to_le_bytes())
 }
 
 /// Returns the type of the record that `bytes` start with, and its size including the header.

@@ -15,7 +15,7 @@ use rocksdb::{
 
 use super::replace::DatabasePlace;
 use super::tail::Tail;
-use super::{Database, OpenedDirectory, Rocks, dir};
+use super::{Database, OpenedDirectory, Rocks, dir, log_format};
 use crate::engine::{Family, StorageError};
 use crate::pinned::unpin;
 use kvs_runtime::telemetry::EngineStats;
@@ -154,6 +154,7 @@ impl Rocks {
         if create && !dir::has_database(&dir) {
             self.directory.lock().watermark.begin(&dir)?;
         }
+        let dropped = log_format::damaged_end_bytes(&dir);
         let database = self.tolerating_torn_log(|mode| {
             let options = self.options(create, mode);
             let families = self.families(true);
@@ -161,6 +162,14 @@ impl Rocks {
                 .map(Database::Writable)
                 .map_err(|error| locked_or_failed(&self.dir(), error))
         })?;
+        if dropped > 0 {
+            tracing::warn!(
+                bytes = dropped,
+                "dropped the damaged end of the write-ahead log; a crash or a full disk can leave \
+                 an unfinished commit there, but if the disk has corrupted the log, acknowledged \
+                 writes are lost unless a peer has them"
+            );
+        }
         *self.tail.lock() = Tail::default();
         // Opening has flushed the logs.
         let commit = database.last_commit()?;
