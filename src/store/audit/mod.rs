@@ -66,7 +66,12 @@ pub(crate) struct AuditedWrite {
     pub author: Arc<Author>,
     pub key: Key,
     pub uuid: Uuid,
-    pub timestamp: Timestamp,
+    /// Unknown if the replayed answer is that of a transaction which has only deleted keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub timestamp: Option<Timestamp>,
+    /// Whether the request was a retry that got the answer of an earlier attempt.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replayed: bool,
 }
 
 /// Audit state shared by all handles of a store.

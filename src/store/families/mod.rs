@@ -207,6 +207,16 @@ impl<'a> WriteBatch<'a> {
 
     /// Adds a line for an accepted write, if auditing is enabled.
     pub(crate) fn audit(&mut self, kind: &'static str, key: &Key, version: Version) {
+        self.audit_as(kind, key, (version.uuid, Some(version.timestamp)), false);
+    }
+
+    pub(crate) fn audit_as(
+        &mut self,
+        kind: &'static str,
+        key: &Key,
+        (uuid, timestamp): (uuid::Uuid, Option<Timestamp>),
+        replayed: bool,
+    ) {
         // The node's own bookkeeping would drown out the clients.
         if self.shared.audit.is_none() || (key.is_internal() && self.author.is_none()) {
             return;
@@ -216,8 +226,9 @@ impl<'a> WriteBatch<'a> {
             kind,
             author: self.author.clone().unwrap_or_default(),
             key: key.clone(),
-            uuid: version.uuid,
-            timestamp: version.timestamp,
+            uuid,
+            timestamp,
+            replayed,
         });
     }
 

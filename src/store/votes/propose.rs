@@ -14,7 +14,7 @@ use crate::clocks::VoterTime;
 use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use crate::write::merge::{Via, merge};
-use crate::{Causal, Change, StorageError, Store, WriteError};
+use crate::{Causal, Change, OperationResult, StorageError, Store, WriteError};
 use kvs_core::model::{Content, Key, Record, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::quorum::{Ballot, Base, Head, Proposal, Register, Vote, VoterConfig};
@@ -207,23 +207,35 @@ impl Votes<'_> {
         self.store.run(Some("merge"), move |batch| merge_chosen(batch, records, &via)).await
     }
 
-    /// Adds the writes of an answered `task` to the audit log.
+    /// Adds the writes of an answered `task` to the audit log. That includes a replayed answer,
+    /// because the node that took the first attempt may have crashed before it could log anything.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn audit(self, task: &Task, answer: &Answer) -> Result<(), WriteError> {
-        let (Some(version), Some(_)) = (answer.version, &self.store.shared.audit) else {
+        if self.store.shared.audit.is_none() {
             return Ok(());
-        };
-        let mut lines = Vec::new();
-        match (task, &answer.verdict) {
-            (Task::Write(write), _) => lines.push((write.kind(), write.key.clone())),
-            (Task::Txn(txn), Verdict::Ran(done)) => lines.extend(txn.written(done)),
-            _ => return Ok(()),
         }
+        let (lines, replayed_version) = match (task, &answer.verdict) {
+            (Task::Write(write), Verdict::Written(receipt)) => (
+                vec![(write.kind(), write.key.clone())],
+                Some((receipt.uuid, Some(receipt.timestamp))),
+            ),
+            (Task::Txn(txn), Verdict::Ran(done)) => {
+                let timestamp = done.results.iter().find_map(|result| match result {
+                    OperationResult::Put(_, timestamp) => Some(*timestamp),
+                    OperationResult::Patched(entry) => Some(entry.header.version.timestamp),
+                    OperationResult::Deleted(_) | OperationResult::Got(_) => None,
+                });
+                (txn.written(done), txn.uuid.map(|uuid| (uuid, timestamp)))
+            }
+            _ => return Ok(()),
+        };
+        let first = answer.version.map(|version| (version.uuid, Some(version.timestamp)));
+        let Some(version) = first.or(replayed_version) else { return Ok(()) };
         let job = self.store.run(None, move |batch| {
             for (kind, key) in &lines {
-                batch.audit(kind, key, version);
+                batch.audit_as(kind, key, version, first.is_none());
             }
             Ok(())
         });

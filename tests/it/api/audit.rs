@@ -12,6 +12,33 @@ use crate::support::guarded::Guarded;
 use crate::support::node::audited;
 
 #[tokio::test]
+async fn the_replayed_answer_to_a_strong_write_is_logged_and_marked() {
+    let testbed = Testbed::alone().set("audit.enabled", true).set("quorum.timeout", "60s");
+    let mut node = testbed.node("n1", &[]).await;
+    let [a, b, c] = [1, 2, 3].map(uuid::Uuid::from_u128);
+    let swap = json!({"expected": {"absent": true}, "data": 1, "uuid": a});
+    let put = json!({"success": [{"put": {"key": "strong/@g/b", "data": 1}}], "uuid": b});
+    let delete = json!({"success": [{"delete": {"key": "strong/@g/b"}}], "uuid": c});
+    for (path, body) in [("/cas/strong/a", swap), ("/txn", put), ("/txn", delete)] {
+        for _ in 0..2 {
+            node.client.post_json(path, &body).await.expect(200);
+        }
+    }
+    node.stop().await;
+    let lines = audited(&node.place.data_dir(), "writes");
+    assert_eq!(lines.len(), 6, "{lines:#?}");
+    for [first, again] in lines.as_chunks().0 {
+        assert_eq!((first.get("replayed"), &again["replayed"]), (None, &json!(true)));
+        for field in ["kind", "key", "uuid", "route"] {
+            assert_eq!(first[field], again[field]);
+        }
+        // The answer to a transaction does not say when it has deleted a key.
+        let timestamp = first.get("timestamp").filter(|_| first["kind"] != "delete");
+        assert_eq!(again.get("timestamp"), timestamp);
+    }
+}
+
+#[tokio::test]
 async fn the_audit_log_records_writes_and_rejected_requests() {
     let proxies = toml::Value::Array(vec!["127.0.0.1".into()]);
     let testbed = Testbed::alone().set("audit.enabled", true).set("http.trusted_proxies", proxies);
