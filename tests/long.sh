@@ -11,6 +11,7 @@
 #               starting at KVS_SIM_FIRST (random). A failure prints its seed and the key's
 #               timeline.
 #   strong      The same for the strong keys, with changes of voters and a linearizability checker.
+#               It also checks quorum lists on slow, uneven links.
 #   sites       The same for sites, with changes of hub and scope, stale hubs and a thief. It also
 #               judges their health and their values' lifetimes.
 #   sessions    The same for Consul's sessions and locks.

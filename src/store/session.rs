@@ -5,10 +5,13 @@
 //!    differences.
 //! 3. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
 //!    a write that is in the context but never arrived would look deleted.
+//!
+//! A record can also arrive in another way after its key has been compared, although the peer has
+//! deleted it. [`UnionLimits`] keep the dot of such a delete out of the context.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
@@ -19,6 +22,7 @@ use super::{Applied, Shared, StorageError, Store, WriteError};
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::membership::MEMBERS_MAX;
+use kvs_core::proto::quorum::{Register, VoterConfig};
 use kvs_core::proto::wire::HeaderOnly;
 
 /// The state that each side sends before comparing records.
@@ -32,6 +36,25 @@ pub struct ContextSnapshot {
     actor: Option<u64>,
     /// How often storage had been reopened just before the copy.
     reopenings: u64,
+    limits: Arc<UnionLimits>,
+}
+
+/// For each register that has a record which a session cannot vouch for, the earliest such dot. The
+/// session leaves the register's later dots out of the context, because one of those writes may have
+/// deleted the record. A quorum list would then take the record to be current.
+#[derive(Debug, Default)]
+pub(crate) struct UnionLimits(Mutex<BTreeMap<u64, Dot>>);
+
+impl UnionLimits {
+    pub(crate) fn stop_at(&self, dot: Dot) {
+        self.0.lock().entry(dot.actor).and_modify(|it| *it = dot.min(*it)).or_insert(dot);
+    }
+
+    fn beyond(&self) -> CausalContext {
+        let limits = self.0.lock();
+        let open = limits.values().filter(|dot| dot.counter.get() < u64::MAX);
+        open.map(|dot| Run(dot.next(), Dot::new(dot.actor, u64::MAX))).collect()
+    }
 }
 
 /// Why a session was aborted. Records that were already merged are kept.
@@ -66,6 +89,8 @@ pub(super) struct SyncState {
     seen_by_peer: Mutex<BTreeMap<NodeId, CausalContext>>,
     is_filled: AtomicBool,
     must_sync: AtomicBool,
+    /// The limits of the sessions that are open.
+    open: Mutex<Vec<Weak<UnionLimits>>>,
 }
 
 impl SyncState {
@@ -75,7 +100,24 @@ impl SyncState {
             seen_by_peer: Mutex::default(),
             is_filled: has_served.into(),
             must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
+            open: Mutex::default(),
         })
+    }
+
+    fn begin_session(&self) -> Arc<UnionLimits> {
+        let (limits, mut open) = (Arc::default(), self.open.lock());
+        open.retain(|it| it.strong_count() > 0);
+        open.push(Arc::downgrade(&limits));
+        limits
+    }
+
+    /// Tells the open sessions that a strong record has arrived, except the one that has brought it.
+    pub(crate) fn note_arrival(&self, dot: Dot, via: &Via) {
+        for limits in self.open.lock().iter().filter_map(Weak::upgrade) {
+            if !matches!(via, Via::Session { limits: own, .. } if Arc::ptr_eq(own, &limits)) {
+                limits.stop_at(dot);
+            }
+        }
     }
 }
 
@@ -96,21 +138,24 @@ impl SyncSessions<'_> {
         while self.store.shared.clocks.confirms(reading, self.store.shared.clock.now()) {
             // Read this first, so that a reopening before the context is copied ends the session too.
             let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
+            // Whatever was merged before this has been committed by the time that the job is done.
+            let limits = self.store.shared.sync.begin_session();
             let is_open = self.store.run(None, move |batch| Ok(batch.confirm_clock(reading)?));
             if is_open.await? {
-                return Ok(Some(self.opening(reopenings)));
+                return Ok(Some(self.opening(reopenings, limits)));
             }
         }
         Ok(None)
     }
 
-    fn opening(self, reopenings: u64) -> ContextSnapshot {
+    fn opening(self, reopenings: u64, limits: Arc<UnionLimits>) -> ContextSnapshot {
         let causal_state = self.store.shared.causal_state.lock();
         ContextSnapshot {
             context: causal_state.context.clone(),
             high_water: causal_state.stamps.totals.high_water,
             actor: causal_state.stamps.last.map(|dot| dot.actor),
             reopenings,
+            limits,
         }
     }
 
@@ -337,7 +382,7 @@ impl Exchange {
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
     ) -> Result<Applied, ExchangeError> {
-        let via = Via::Session { seen: self.theirs() };
+        let via = Via::Session { seen: self.theirs(), limits: self.own.limits.clone() };
         let applied = self
             .store
             .run(Some("merge"), move |batch| merge(batch, records, headers, &via))
@@ -348,27 +393,42 @@ impl Exchange {
     }
 
     /// Completes the session. Call this only after all keys have been compared and all of the
-    /// peer's records merged.
+    /// peer's records merged. Returns whether another session is worthwhile, because this one has
+    /// added only some of the peer's dots.
     ///
     /// # Errors
     /// See [`ExchangeError`]. The session is then incomplete.
-    pub async fn finish(&mut self) -> Result<(), ExchangeError> {
+    pub async fn finish(&mut self) -> Result<bool, ExchangeError> {
         let own = self.own.clone();
         let high_water = self.their_high_water;
-        let news = self.theirs.without(&own.context);
+        let mut news = self.theirs.without(&own.context);
+        news.remove(&after_gaps(&self.theirs, &self.store.votes().view().config));
         let unite = self.store.run(None, move |batch| {
             // Only the writer reopens storage, so a check outside it could come too early.
             if let Err(error) = own.check(batch.shared) {
                 return Ok(Err(error));
             }
-            batch.pending.seen.unite(&news.without(&batch.context));
+            let news = news.without(&batch.context);
+            let taken = news.without(&own.limits.beyond());
+            batch.pending.seen.unite(&taken);
             batch.totals().raise(high_water);
-            Ok(Ok(()))
+            Ok(Ok(!taken.is_empty() && taken != news))
         });
-        unite.await??;
+        let is_partial = unite.await??;
         self.store.sessions().note_seen(self.peer, &self.own.context);
-        Ok(())
+        Ok(is_partial)
     }
+}
+
+/// Returns the strong writes in `context` that follow a gap in their register. The peer may have
+/// closed the gap and dropped a tombstone since, and then nothing would remove an older value here.
+fn after_gaps(context: &CausalContext, config: &VoterConfig) -> CausalContext {
+    let mut later = context.runs().filter(|Run(first, _)| first.counter.get() > 1).peekable();
+    if !config.is_founded() || later.peek().is_none() {
+        return CausalContext::default();
+    }
+    let actors: BTreeSet<_> = Register::for_keys().map(|it| config.actor(it)).collect();
+    later.filter(|Run(first, _)| actors.contains(&first.actor)).collect()
 }
 
 impl Drop for Exchange {

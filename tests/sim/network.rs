@@ -132,6 +132,8 @@ struct State {
     /// The severed links by cut id. Cuts can overlap.
     cuts: BTreeMap<u64, BTreeSet<Way>>,
     next_cut: u64,
+    /// What a detour adds to the delay between two nodes.
+    delays: BTreeMap<Way, Duration>,
     tally: Tally,
     trace: blake3::Hasher,
 }
@@ -166,6 +168,7 @@ impl Network {
             hosts: (0..nodes).map(|_| Host::default()).collect(),
             cuts: BTreeMap::new(),
             next_cut: 0,
+            delays: BTreeMap::new(),
             tally: Tally::default(),
             trace: blake3::Hasher::new(),
         })))
@@ -222,7 +225,7 @@ impl Network {
         self.state().hosts[slot].is_blocked = is_blocked;
     }
 
-    /// Has a node's connections use the protocol of the previous release. Call this before it starts.
+    /// Has a node's connections use the protocol of 0.2.0. Call this before it starts.
     pub fn set_older(&self, slot: usize) {
         self.state().hosts[slot].is_older = true;
     }
@@ -251,6 +254,11 @@ impl Network {
         state.topology.locations[slot] = location;
     }
 
+    /// Delays the packets between two nodes, in both directions.
+    pub fn set_delay(&self, (a, b): Way, delay: Duration) {
+        self.state().delays.extend([((a, b), delay), ((b, a), delay)]);
+    }
+
     pub fn set_noise(&self, noise: Noise) {
         self.state().noise = noise;
     }
@@ -259,6 +267,7 @@ impl Network {
     pub fn heal(&self) {
         let mut state = self.state();
         state.cuts.clear();
+        state.delays.clear();
         state.noise = Noise::quiet();
         for host in &mut state.hosts {
             host.is_paused = false;
@@ -375,7 +384,8 @@ impl State {
             return Err(Dropped::Lost);
         }
         let distance = self.topology.location(from).distance + self.topology.location(to).distance;
-        Ok((to, leaves_at + distance + delay))
+        let detour = self.delays.get(&(from, to)).copied().unwrap_or_default();
+        Ok((to, leaves_at + distance + detour + delay))
     }
 
     /// Lets a packet onto the receiver's link. Returns when it arrives.

@@ -3,13 +3,15 @@
 //!
 //! Clients on every node use a few keys that share a register. Afterwards each key's history must
 //! be linearizable, all voters must vote, and every node's replica must equal the registers. Replay
-//! a seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed -- --ignored`.
+//! a seed with `KVS_SIM_SEED=N cargo test --test sim strong::one_seed -- --ignored`. Every
+//! fourth one also plays [`lists`].
 
 mod checker;
 pub mod clients;
-mod edges;
+pub mod edges;
 #[path = "../support/history.rs"]
 mod history;
+mod lists;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -391,7 +393,12 @@ fn a_few_fresh_seeds_are_linearizable() {
 #[ignore = "slow"]
 fn fresh_seeds_are_linearizable() {
     let mut counts = Counts::new();
-    let outcomes = many::play_seeds(40, |seed| play(seed).0);
+    let outcomes = many::play_seeds(40, |seed| {
+        if seed % 4 == 0 {
+            lists::play(seed);
+        }
+        play(seed).0
+    });
     for (kind, count) in outcomes.iter().flatten() {
         *counts.entry(kind).or_default() += count;
     }
@@ -413,5 +420,5 @@ fn fresh_seeds_are_linearizable() {
 #[test]
 #[ignore = "slow"]
 fn one_seed() {
-    many::replay(&[0, 3, 4], play);
+    many::replay(&[0, 3, 4], |seed| (play(seed), (seed % 4 == 0).then(|| lists::play(seed))));
 }

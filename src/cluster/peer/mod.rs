@@ -36,6 +36,9 @@ pub use rejection::printable;
 pub use site::{SiteDialer, SiteListener, Tunnel, site_key, websocket_accept};
 pub use tls::check_files;
 
+/// How many [`StreamKind::CatchUp`] streams a connection has room for, since protocol 12.
+pub(crate) const CATCH_UPS_MAX: usize = 64;
+
 /// The purpose of a stream, encoded in its first byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {

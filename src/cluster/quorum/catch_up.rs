@@ -8,27 +8,34 @@
 //! names the ballot of the state that they apply to. The staged state serves only as that base, so
 //! it stays useful whatever the voter has promised in the meantime.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use futures_util::future::select_all;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::sync::Notify;
-use tokio::time::sleep;
+use tokio::sync::{Notify, Semaphore};
+use tokio::time::{Instant, sleep};
 
 use super::channel::{ASK_AGAIN_MAX, ChannelError};
 use super::{FETCH_WAIT, Peer, QuorumShared};
-use crate::peer::{Link, Stream, StreamKind};
+use crate::peer::{CATCH_UPS_MAX, Link, Stream, StreamKind};
 use kvs_core::proto::quorum::{
     Ballot, ConfigId, DiffRequest, Proposal, Register, RequestKind, VoterRequest,
 };
 use kvs_core::proto::wire;
 use kvs_store::{Obstacle, QuorumView};
 
-/// How many registers a voter fetches from one peer at a time. The connection must allow as many
-/// streams.
-const CATCH_UPS_AT_ONCE: usize = 4;
+/// How many registers a voter may always fetch from one peer at a time. A connection to 0.3.0 has no
+/// streams for more.
+const CATCH_UPS_MIN: usize = 4;
+/// Each state that has arrived within this time allows two more. While the states are of similar
+/// size, the link thus has about a second of work waiting, however fast it is.
+const ARRIVALS_COUNT_FOR: Duration = Duration::from_millis(500);
+/// The memory for the states that one peer is being sent.
+const SENDING_BYTES_MAX: u32 = 8 << 20;
 /// The memory for the changes that arrive during a fetch. Beyond that, another fetch brings them.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
@@ -38,7 +45,9 @@ pub(super) struct Wanted {
     /// A register stays here until its state has arrived. The latest to be needed is last.
     registers: Mutex<Vec<Register>>,
     running: Mutex<BTreeSet<Register>>,
-    added: Notify,
+    /// When the latest states arrived.
+    arrivals: Mutex<VecDeque<Instant>>,
+    changed: Notify,
 }
 
 impl Wanted {
@@ -46,7 +55,7 @@ impl Wanted {
         let mut registers = self.registers.lock();
         registers.retain(|it| *it != register);
         registers.push(register);
-        self.added.notify_one();
+        self.changed.notify_one();
     }
 
     fn remove(&self, register: Register) {
@@ -57,15 +66,31 @@ impl Wanted {
         self.registers.lock().contains(&register)
     }
 
-    /// A request that is held up keeps asking for its register, so the latest one goes first.
-    async fn claim_next(&self) -> Register {
-        loop {
-            let claim = |register: &Register| self.running.lock().insert(*register);
-            if let Some(register) = self.registers.lock().iter().copied().rfind(claim) {
-                return register;
-            }
-            self.added.notified().await;
+    fn note_arrival(&self, now: Instant) {
+        let mut arrivals = self.arrivals.lock();
+        arrivals.truncate(CATCH_UPS_MAX);
+        arrivals.push_front(now);
+        self.changed.notify_one();
+    }
+
+    /// Returns the register to fetch next, if the link has room for it. A request that is held up
+    /// keeps asking for its register, so the latest one goes first.
+    fn claim_next(&self, now: Instant, most: usize) -> Option<Register> {
+        let arrived = self.arrivals.lock().partition_point(|at| now - *at < ARRIVALS_COUNT_FOR);
+        let mut running = self.running.lock();
+        if running.len() >= most.min(CATCH_UPS_MIN + 2 * arrived) {
+            return None;
         }
+        self.registers.lock().iter().copied().rfind(|register| running.insert(*register))
+    }
+}
+
+/// Limits the states that this node is sending to one peer.
+pub(super) struct Sending(Semaphore);
+
+impl Default for Sending {
+    fn default() -> Self {
+        Self(Semaphore::new(SENDING_BYTES_MAX as usize))
     }
 }
 
@@ -170,8 +195,8 @@ impl QuorumShared {
 
     /// Fetches the registers that are wanted from a peer.
     pub(super) async fn run_catch_ups(&self, link: &dyn Link, peer: &Peer) -> Infallible {
-        let work = async || loop {
-            let register = peer.wanted.claim_next().await;
+        let most = if link.protocol() >= 12 { CATCH_UPS_MAX } else { CATCH_UPS_MIN };
+        let work = async |register| {
             let view = self.store.votes().view();
             if let Err(error) = Box::pin(self.catch_up(link, peer, &view, register)).await {
                 tracing::debug!(peer = %peer.channel.name, %error, "cannot catch up");
@@ -181,7 +206,17 @@ impl QuorumShared {
             }
             peer.wanted.running.lock().remove(&register);
         };
-        select_all((0..CATCH_UPS_AT_ONCE).map(|_| Box::pin(work()))).await.0
+        let mut running = FuturesUnordered::new();
+        loop {
+            while let Some(register) = peer.wanted.claim_next(self.clock.instant(), most) {
+                running.push(work(register));
+            }
+            tokio::select! {
+                biased;
+                Some(()) = running.next() => {}
+                () = peer.wanted.changed.notified() => {}
+            }
+        }
     }
 
     /// Keeps the peer's state staged until this node's vote is at least as new.
@@ -198,7 +233,10 @@ impl QuorumShared {
             if is_wanted() {
                 tokio::select! {
                     biased;
-                    fetched = self.fetch_state(link, config, register, &staged) => staged.add(fetched?),
+                    fetched = self.fetch_state(link, config, register, &staged) => {
+                        staged.add(fetched?);
+                        peer.wanted.note_arrival(self.clock.instant());
+                    }
                     // Another peer has been faster.
                     () = self.poll_until(|| !is_wanted()) => break,
                 }
@@ -246,10 +284,17 @@ impl QuorumShared {
     }
 
     /// Answers a peer that is catching up, or closes the stream if this node has no such state.
-    pub(super) async fn serve_catch_up(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+    pub(super) async fn serve_catch_up(
+        &self,
+        peer: &Peer,
+        stream: &mut Stream,
+    ) -> Result<(), ChannelError> {
         let frame = stream.receive_within(FETCH_WAIT).await?.ok_or_else(ChannelError::closed)?;
         let request: DiffRequest = wire::decode(&frame)?;
         let votes = self.store.votes();
+        let bytes = votes.vote(&votes.view().config, request.register).0.head.size();
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(SENDING_BYTES_MAX);
+        let _permit = peer.sending.0.acquire_many(bytes).await;
         let before = votes.view().config_id;
         let Some(state) = votes.accepted(request.register).await? else { return Ok(()) };
         // Two foundings can give the same ballot to different states.

@@ -4,11 +4,12 @@
 //! where it can, much as Raft's `ReadIndex` does:
 //!
 //! 1. The node asks a majority of the voters how many writes they have accepted in each register.
-//! 2. If the replica has seen as many writes in a register, the node reads it from the replica.
-//! 3. The node reads the other registers from the quorum.
+//! 2. If the replica has seen fewer writes in a register, the node reads it from the quorum.
+//! 3. The node reads the other registers from the replica, in the order of their keys.
 //!
 //! This is safe because a replica has only chosen writes, and every majority includes a voter that
-//! has accepted a given chosen write.
+//! has accepted a given chosen write. It also relies on the replica having applied each delete that
+//! it has seen; see "Replicas" in `DESIGN.md`.
 //!
 //! If the replica cannot be used in this way, the list asks which registers have keys under the
 //! prefix, and reads all of those registers from the quorum.
@@ -17,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use futures_util::stream::{BoxStream, FuturesUnordered};
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::forward::{Rpc, RpcReply};
@@ -33,7 +34,22 @@ use kvs_store::{Duty, Entry, QuorumView, ReplicaPage, Selection};
 const UNSEEN_MAX: usize = 256;
 
 /// See [`Quorum::pages`].
-pub type Pages<'a> = BoxStream<'a, Result<Vec<(Key, Entry)>, QuorumError>>;
+pub type Pages<'a> = BoxStream<'a, Result<ListPage, QuorumError>>;
+
+/// A part of a list.
+#[derive(Debug, Default)]
+pub struct ListPage {
+    /// Its keys and values, in no order.
+    pub values: Vec<(Key, Entry)>,
+    /// A key up to which the list is now complete, so that a caller may stop early.
+    pub complete_to: Option<Key>,
+}
+
+impl From<Vec<(Key, Entry)>> for ListPage {
+    fn from(values: Vec<(Key, Entry)>) -> Self {
+        Self { values, complete_to: None }
+    }
+}
 
 /// What one voter has accepted and this node's replica had not seen, as of the last list. The next
 /// list only has to ask what has changed since.
@@ -48,16 +64,22 @@ pub(super) struct Unseen {
 impl Quorum {
     /// Returns the values under a strong prefix, a few at a time and in no order. They reflect every
     /// write that was acknowledged before the call. Those of a group are a snapshot, on one page.
+    /// The keys up to `after` may be left out.
     ///
     /// # Errors
     /// See [`QuorumError`].
-    pub async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
-        self.0.counted("list", self.0.list(prefix).await)
+    pub async fn pages(
+        &self,
+        prefix: TextPrefix,
+        after: Option<Key>,
+    ) -> Result<Pages<'_>, QuorumError> {
+        let after = after.filter(|key| key.as_str() >= prefix.as_str());
+        self.0.counted("list", self.0.list(prefix, after).await)
     }
 }
 
 impl QuorumShared {
-    async fn list(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
+    async fn list(&self, prefix: TextPrefix, after: Option<Key>) -> Result<Pages<'_>, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
         let view = self.founded(deadline).await?;
         let select = Selection::Starting(prefix.clone());
@@ -70,7 +92,9 @@ impl QuorumShared {
             && unseen.len() <= UNSEEN_MAX
         {
             let reads = self.read_all(unseen.iter().copied().map(select).collect());
-            return Ok(self.read_replica(view.config, prefix, unseen).chain(reads).boxed());
+            return Ok(reads
+                .chain(self.read_replica(view.config, (prefix, after), unseen))
+                .boxed());
         }
         let registers = self.find_registers(&prefix, deadline).await?;
         Ok(self.read_all(registers.into_iter().map(select).collect()))
@@ -78,16 +102,20 @@ impl QuorumShared {
 
     fn read_all(&self, reads: Vec<(Register, Selection)>) -> Pages<'_> {
         let read = |(register, selection)| self.read(move |_| register, selection);
-        stream::iter(reads).map(read).buffer_unordered(REGISTERS_AT_ONCE).boxed()
+        stream::iter(reads)
+            .map(read)
+            .buffer_unordered(REGISTERS_AT_ONCE)
+            .map_ok(ListPage::from)
+            .boxed()
     }
 
     fn read_replica(
         &self,
         config: Arc<VoterConfig>,
-        prefix: TextPrefix,
+        (prefix, after): (TextPrefix, Option<Key>),
         skipped: BTreeSet<Register>,
     ) -> Pages<'_> {
-        let pages = stream::unfold(Some(None), move |after: Option<Option<Key>>| {
+        let pages = stream::unfold(Some(after), move |after: Option<Option<Key>>| {
             let (config, prefix, skipped) = (config.clone(), prefix.clone(), skipped.clone());
             async move {
                 let (after, now) = (after?, self.latest_clock(&config));
@@ -96,7 +124,8 @@ impl QuorumShared {
                     self.store.votes().list_replica(&config, range, &skipped, now).await;
                 let select = |key| (config.register(&key), Selection::Key(key));
                 let reads = self.read_all(doubtful.into_iter().map(select).collect());
-                Some((stream::iter([Ok(values)]).chain(reads), next.map(Some)))
+                let page = ListPage { values, complete_to: next.clone() };
+                Some((reads.chain(stream::iter([Ok(page)])), next.map(Some)))
             }
         });
         pages.flatten().boxed()

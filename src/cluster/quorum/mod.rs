@@ -36,7 +36,7 @@ use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::peer::{Link, Stream};
-use catch_up::{Staging, Wanted};
+use catch_up::{Sending, Staging, Wanted};
 use channel::Channel;
 pub use channel::ChannelError;
 use forward::{PendingRpcs, Rpc, RpcReply};
@@ -52,8 +52,8 @@ use kvs_store::{
     Answer, Duty, Entry, Obstacle, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task,
     Txn, TxnDone, Unfit, Verdict, Write, WriteError,
 };
-pub use list::Pages;
 use list::Unseen;
+pub use list::{ListPage, Pages};
 pub use queue::QuorumRunner;
 use queue::RoundInput;
 use relay::{Outcomes, WriteId};
@@ -149,6 +149,7 @@ struct Peer {
     is_silent: AtomicBool,
     health: Mutex<VoterHealth>,
     wanted: Wanted,
+    sending: Sending,
     unseen: Mutex<Unseen>,
     /// The relayed writes whose replies the peer need not keep any longer.
     answered: Mutex<Vec<WriteId>>,
@@ -194,7 +195,7 @@ impl QuorumLink {
     /// # Errors
     /// See [`ChannelError`].
     pub async fn serve_catch_up(&self, stream: &mut Stream) -> Result<(), ChannelError> {
-        self.shared.serve_catch_up(stream).await
+        self.shared.serve_catch_up(&self.peer, stream).await
     }
 
     /// Notes whether a heartbeat has gone unanswered. A silent peer is no route to a majority.
@@ -279,6 +280,7 @@ impl Quorum {
             is_silent: false.into(),
             health: VoterHealth::ASSUMED.into(),
             wanted: Wanted::default(),
+            sending: Sending::default(),
             unseen: Mutex::default(),
             answered: Mutex::default(),
         };

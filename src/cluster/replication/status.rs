@@ -119,7 +119,8 @@ impl Statuses {
         self.change(id, |status| replace_older(&mut status.summary, summary, &self.clock));
     }
 
-    /// Records a complete session. Each side has now seen everything the other had at `began`.
+    /// Records a complete session. Each side has now seen everything the other had at `began`, except
+    /// for strong writes whose dots have to wait for another session.
     pub(super) fn finished(&self, id: NodeId, summary: StoreSummary, began: Instant) {
         self.change_lag(id, |lag, _| lag.session(began));
         self.outages().end(id, self.clock.instant());

@@ -236,7 +236,10 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     pub(super) async fn finish(&mut self) -> Result<(), StreamError> {
         // A value that is still on its way would count as seen, and so as deleted.
         debug_assert!(self.unmerged.is_empty(), "everything that has arrived is merged");
-        Ok(self.exchange.finish().await?)
+        if self.exchange.finish().await? {
+            self.connection.request_session();
+        }
+        Ok(())
     }
 
     async fn next_bulk(&mut self) -> Result<Bulk, StreamError> {

@@ -5,8 +5,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 /// The protocols that this release speaks, with members and with sites. Version 0.1.0 has only 9,
-/// and 0.2.0 added 10.
-pub const PROTOCOLS: Protocols = Protocols { oldest: 9, newest: 11 };
+/// and each later release has added one.
+pub const PROTOCOLS: Protocols = Protocols { oldest: 9, newest: 12 };
 
 /// What to do about two nodes that share no protocol.
 pub const UPGRADE_ADVICE: &str = "upgrade the one that runs the older release";

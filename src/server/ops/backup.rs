@@ -65,10 +65,12 @@ impl<'a> Backups<'a> {
             return Groups::Unknown;
         }
         let read = async {
-            let mut pages = node.quorum.pages(GROUPS.into()).await?;
+            let mut pages = node.quorum.pages(GROUPS.into(), None).await?;
             let mut versions = BTreeMap::new();
             while let Some(page) = pages.try_next().await? {
-                versions.extend(page.into_iter().map(|(key, entry)| (key, entry.header.version)));
+                versions.extend(
+                    page.values.into_iter().map(|(key, entry)| (key, entry.header.version)),
+                );
             }
             Ok::<_, QuorumError>(versions)
         };

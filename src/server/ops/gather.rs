@@ -1,4 +1,5 @@
-//! Reading all keys under a prefix at once, from this node's replica or from the quorum.
+//! Reading all keys under a prefix at once, from this node's replica or from the quorum, and cutting
+//! pages from the quorum's lists.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry::Vacant;
@@ -12,15 +13,17 @@ use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved, ResponsePermit};
 use super::{Consistency, Ops};
 use kvs_client::api::code::Code;
-use kvs_cluster::quorum::{Pages, QuorumError};
-use kvs_core::model::Key;
+use kvs_cluster::quorum::{ListPage, Pages, QuorumError};
+use kvs_core::model::{Key, TextPrefix};
 use kvs_store::Entry;
 use kvs_store::feed::Scope;
 
-/// The most keys that a range can have if the quorum lists it for paging.
-const PAGED_KEYS_MAX: usize = 1000;
+/// The most keys that a range can have for the quorum to list it whole, and so give it a tag.
+const WHOLE_KEYS_MAX: usize = 1000;
 /// The limit that such a list tries first. It is generous, since each trial asks the voters again.
-const PAGED_BYTES_MIN: usize = 1 << 20;
+const WHOLE_BYTES_MIN: usize = 1 << 20;
+/// The size of the values on one page of a larger range. Any two strong values fit.
+pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 /// What an entry counts for, besides its key and value.
 const ENTRY_BYTES: usize = 256;
 
@@ -57,7 +60,51 @@ pub(super) struct Gathered {
     bytes: usize,
 }
 
+/// The entries with the first names of a range, which may arrive in any order.
+#[derive(Default)]
+struct FirstNames {
+    entries: BTreeMap<String, (Key, Entry)>,
+    most: usize,
+    bytes: usize,
+    /// Whether later names have been left out.
+    is_cut: bool,
+}
+
+impl FirstNames {
+    fn add(&mut self, name: String, key: Key, entry: Entry) {
+        if self.is_cut && self.entries.last_key_value().is_some_and(|(last, _)| name > *last) {
+            return;
+        }
+        let Vacant(place) = self.entries.entry(name) else { return };
+        self.bytes += entry.content_bytes();
+        place.insert((key, entry));
+        while (self.entries.len() > self.most
+            || (self.bytes > PAGE_BYTES_MAX && self.entries.len() > 2))
+            && let Some((_, (_, last))) = self.entries.pop_last()
+        {
+            self.bytes -= last.content_bytes();
+            self.is_cut = true;
+        }
+    }
+
+    /// Whether no key after this one could be among the entries.
+    fn ends_by(&self, key: &Key) -> bool {
+        self.is_cut && self.entries.last_key_value().is_some_and(|(_, (last, _))| last <= key)
+    }
+}
+
 impl RangeReader<'_> {
+    /// Whether one read gives the range as it was at a single moment.
+    pub(super) fn is_snapshot(&self) -> bool {
+        match self.parts.as_slice() {
+            _ if self.consistency == Consistency::Local => true,
+            [] | [Scope::Key(_)] => true,
+            [Scope::Below(prefix)] => TextPrefix::from(prefix).group().is_some(),
+            [Scope::Starting(prefix)] => prefix.group().is_some(),
+            _ => false,
+        }
+    }
+
     /// Reads the keys that have a name, or fails with `body_too_large` beyond `limits.body_bytes_max`.
     pub(super) async fn gather(&self, naming: &Naming) -> Result<Reserved<Gathered>, Error> {
         let most = self.ops.config().limits.body_bytes_max;
@@ -109,26 +156,28 @@ impl RangeReader<'_> {
         Ok(if found.bytes > limit { None } else { Some(found) })
     }
 
-    /// Reads everything from the quorum, which lists in no order and so cannot start at a cursor.
-    pub(super) async fn whole(&self) -> Result<WholeRange, Error> {
+    /// Reads everything from the quorum, or returns `None` if that is too much.
+    pub(super) async fn whole(&self) -> Result<Option<WholeRange>, Error> {
         debug_assert_eq!(self.consistency, Consistency::Quorum, "the store has its own pages");
         let _turn = self.ops.turn_to_list(self.caller).await?;
         let found = self.ops.memory.responses.read_within(
             self.caller.address,
-            PAGED_BYTES_MIN..=self.ops.config().limits.body_bytes_max,
+            WHOLE_BYTES_MIN..=self.ops.config().limits.body_bytes_max,
             |limit| if self.with_values { limit } else { 0 },
             |limit| self.whole_within(limit),
         );
-        let (mut range, permit) = found.await?.ok_or_else(too_large_for_paging)?;
+        let found = found.await?.filter(|(range, _)| range.entries.len() <= WHOLE_KEYS_MAX);
+        let Some((mut range, permit)) = found else { return Ok(None) };
         if let Some(mut permit) = permit
             && range.bytes >= LARGE_BYTES_MIN
         {
             permit.shrink(range.bytes);
             range.memory = Some(permit);
         }
-        Ok(range)
+        Ok(Some(range))
     }
 
+    /// Stops at the first key too many. Returns `None` if a higher limit on bytes may help.
     async fn whole_within(&self, limit: usize) -> Result<Option<WholeRange>, Error> {
         let caller = self.caller.clone();
         let add = move |range: &mut WholeRange, key: Key, entry: Entry| {
@@ -140,11 +189,36 @@ impl RangeReader<'_> {
             range.entries.insert(key, entry);
         };
         let range =
-            self.fold(add, move |it| it.bytes > limit || it.entries.len() > PAGED_KEYS_MAX).await?;
-        if range.entries.len() > PAGED_KEYS_MAX {
-            return Err(too_large_for_paging());
+            self.fold(add, move |it| it.bytes > limit || it.entries.len() > WHOLE_KEYS_MAX).await?;
+        Ok((range.bytes <= limit).then_some(range))
+    }
+
+    /// Reads one key for each of the first names from the quorum, and returns how many of them make
+    /// a page. If the range goes on, there is one more. `naming` has to keep the order of the keys.
+    /// The caller must have its [turn](Ops::turn_to_list).
+    pub(super) async fn page(
+        &self,
+        after: Option<&Key>,
+        naming: impl Fn(&Key) -> Option<String>,
+        limit: usize,
+    ) -> Result<(BTreeMap<Key, Entry>, usize), Error> {
+        let mut first = FirstNames { most: limit + 1, ..FirstNames::default() };
+        for part in &self.parts {
+            let mut pages = strong_pages(self.ops, part, after).await?;
+            while let Some(ListPage { values, complete_to }) = pages.next().await.transpose()? {
+                for (key, mut entry) in values {
+                    entry.body.take_if(|_| !self.with_values);
+                    if let Some(name) = naming(&key).filter(|_| self.caller.may_read(&key)) {
+                        first.add(name, key, entry);
+                    }
+                }
+                if complete_to.is_some_and(|key| first.ends_by(&key)) {
+                    break;
+                }
+            }
         }
-        Ok(if range.bytes > limit { None } else { Some(range) })
+        let limit = if first.is_cut { first.entries.len() - 1 } else { limit };
+        Ok((first.entries.into_values().collect(), limit))
     }
 
     /// Passes each entry to `add`, until the result `is_full`.
@@ -168,9 +242,9 @@ impl RangeReader<'_> {
                     self.ops.store().fold(part.clone(), with_values, found, visit.clone()).await?;
                 continue;
             }
-            let mut pages = self.ask(strong_pages(self.ops, part)).await?;
+            let mut pages = self.ask(strong_pages(self.ops, part, None)).await?;
             while let Some(page) = self.ask(async { pages.next().await.transpose() }).await? {
-                for (key, entry) in page {
+                for (key, entry) in page.values {
                     if visit(&mut found, key, entry).is_break() {
                         return Ok(found);
                     }
@@ -189,15 +263,16 @@ impl RangeReader<'_> {
 pub(super) async fn strong_pages<'a>(
     ops: &'a Ops,
     scope: &Scope,
+    after: Option<&Key>,
 ) -> Result<Pages<'a>, QuorumError> {
     let quorum = &ops.node.quorum;
     match scope {
         Scope::Key(key) => {
             let page = Vec::from_iter(quorum.read(key).await?.map(|entry| (key.clone(), entry)));
-            Ok(stream::iter([Ok(page)]).boxed())
+            Ok(stream::iter([Ok(page.into())]).boxed())
         }
-        Scope::Below(prefix) => quorum.pages(prefix.into()).await,
-        Scope::Starting(prefix) => quorum.pages(prefix.clone()).await,
+        Scope::Below(prefix) => quorum.pages(prefix.into(), after.cloned()).await,
+        Scope::Starting(prefix) => quorum.pages(prefix.clone(), after.cloned()).await,
     }
 }
 
@@ -206,10 +281,10 @@ pub(super) fn by_key() -> Naming {
     Arc::new(|key| Some(key.to_string()))
 }
 
-fn too_large_for_paging() -> Error {
+pub(super) fn too_large_for_a_tag() -> Error {
     let detail = format!(
-        "the quorum lists at most {PAGED_KEYS_MAX} keys and limits.body_bytes_max of values; use a \
-         narrower prefix, or omit `consistency=quorum`"
+        "a conditional listing from the quorum can cover at most {WHOLE_KEYS_MAX} keys and \
+         limits.body_bytes_max of values; use a narrower prefix, or omit If-Match and If-None-Match"
     );
     Error::new(Code::TooManyOperations, detail)
 }

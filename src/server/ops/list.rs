@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use super::access::Caller;
 use super::error::{Error, Extra};
-use super::gather::{Naming, RangeReader, WholeRange};
+use super::gather::{Naming, PAGE_BYTES_MAX, RangeReader, WholeRange, too_large_for_a_tag};
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
 use super::strong::until_next_look;
 use super::waiting::{Look, Wake, check_wait, long_poll};
@@ -41,11 +41,14 @@ pub(crate) struct RangeConditions {
 #[derive(Clone)]
 enum PageSource {
     Store,
-    Quorum(Arc<WholeRange>),
+    /// A range that the quorum has listed whole.
+    Listed(Arc<WholeRange>),
+    /// A larger range, for which each page asks the quorum again.
+    Quorum,
 }
 
 pub(crate) struct Listing<T> {
-    /// `None` while the node cannot write.
+    /// `None` while the node cannot write, and if the quorum lists the range page by page.
     pub(crate) tag: Option<Uuid>,
     /// `None` if the caller already has it.
     pub(crate) content: Option<T>,
@@ -99,8 +102,21 @@ impl<'a> Lists<'a> {
         let limit = limit.unwrap_or(ITEMS_MAX);
         let read = async |source| match source {
             PageSource::Store => Ok(self.ops.store().children(prefix, after, limit).await?),
-            PageSource::Quorum(listed) => {
+            PageSource::Listed(listed) => {
                 Ok(listed_children(&listed.entries, prefix, after, limit))
+            }
+            PageSource::Quorum => {
+                let from = after.map(ChildPlace::end).unwrap_or_default();
+                let naming = |key: &Key| {
+                    let name =
+                        || prefix.directory(key).map_or(key.to_string(), |dir| format!("{dir}/"));
+                    (key.as_bytes() >= from.as_slice()).then(name)
+                };
+                let _turn = self.ops.turn_to_list(self.caller).await?;
+                let reader = self.reader(prefix, Consistency::Quorum, false);
+                let (listed, limit) =
+                    reader.page(after.map(ChildPlace::path), naming, limit).await?;
+                Ok(listed_children(&listed, prefix, after, limit))
             }
         };
         self.read_range(prefix, false, conditions, read).await
@@ -222,11 +238,18 @@ impl<'a> Lists<'a> {
         let mut wake = Wake::default();
         let (source, tag) = if by == Some(Consistency::Quorum) {
             let range = self.reader(prefix, Consistency::Quorum, with_values).whole().await?;
+            let Some(range) = range else {
+                if conditions.matches.is_some() || conditions.differs.is_some() {
+                    return Err(too_large_for_a_tag());
+                }
+                let value = Listing { tag: None, content: Some(PageSource::Quorum) };
+                return Ok(Look::Done(Answered { value, position, by }));
+            };
             let headers = range.entries.iter().map(|(key, entry)| (key, &entry.header));
             let pauses = headers.clone().map(|(_, header)| until_next_look(self.ops, Some(header)));
             wake.after = Some(pauses.fold(until_next_look(self.ops, None), Duration::min));
             let tag = self.ops.store().tag_of(headers);
-            (PageSource::Quorum(Arc::new(range)), Some(tag))
+            (PageSource::Listed(Arc::new(range)), Some(tag))
         } else {
             (PageSource::Store, self.ops.store().range_tag(prefix).await?)
         };
@@ -272,7 +295,8 @@ impl<'a> Lists<'a> {
         loop {
             let (page, permit) = match source {
                 PageSource::Store => self.read_page(&scan, limit, bytes_max).await?,
-                PageSource::Quorum(listed) => {
+                PageSource::Quorum => self.ask_for_page(&scan, limit).await?,
+                PageSource::Listed(listed) => {
                     let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
                     let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
                     let bytes = page_bytes(page.items.len(), values);
@@ -288,6 +312,22 @@ impl<'a> Lists<'a> {
             let text_bytes = sizes.map(memory::envelope_bytes).sum();
             return Ok(Reserved::new(page, text_bytes, permit));
         }
+    }
+
+    /// Reserves memory, then reads up to `limit` items from the quorum.
+    async fn ask_for_page(
+        self,
+        scan: &Scan,
+        limit: usize,
+    ) -> Result<(Page, Option<ResponsePermit>), Error> {
+        let _turn = self.ops.turn_to_list(self.caller).await?;
+        let bytes = page_bytes(limit, if scan.with_values { PAGE_BYTES_MAX } else { 0 });
+        let permit = self.ops.memory.responses.permit(self.caller.address, bytes).await?;
+        let after = scan.after.as_ref();
+        let naming = |key: &Key| (Some(key) > after).then(|| key.to_string());
+        let reader = self.reader(&scan.prefix, Consistency::Quorum, scan.with_values);
+        let (listed, limit) = reader.page(after, naming, limit).await?;
+        Ok((listed_page(&listed, after, limit), permit))
     }
 
     /// Reserves memory, then reads up to `limit` items with about `bytes_max` of values.

@@ -22,7 +22,7 @@ use crate::clocks::horizon::GcHorizon;
 use crate::clocks::trust::ClockReading;
 use crate::engine::{Engine, Family};
 use kvs_core::model::site::SITE_ACTOR;
-use kvs_core::model::{Dot, Key, SiteNumber, Timestamp};
+use kvs_core::model::{Dot, Header, Key, SiteNumber, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_runtime::clock::EARLIEST;
 
@@ -164,6 +164,21 @@ impl WriteBatch<'_> {
 
     pub(crate) fn has_seen(&self, dot: Dot) -> bool {
         self.context.contains(dot) || self.pending.seen.contains(dot)
+    }
+
+    /// Whether a strong record's register has an earlier write that this member has not seen. If the
+    /// record were removed, nothing would keep that write from bringing back an older value.
+    pub(crate) fn follows_gap(&self, key: &Key, header: &Header) -> bool {
+        let Dot { actor, counter } = header.dot;
+        let is_of_register = || {
+            let config = self.shared.votes.view().config;
+            config.is_founded() && actor == config.actor(config.register(key))
+        };
+        key.is_strong()
+            && !self.shared.is_site()
+            && counter.get() > 1
+            && !self.context.covers(Run::up_to(Dot::new(actor, counter.get() - 1)))
+            && is_of_register()
     }
 
     /// Adds a write to the context.

@@ -365,7 +365,8 @@ fn drop_record(
     stored: &Stored,
     swept: &mut Swept,
 ) -> Result<usize, StorageError> {
-    if batch.keeps_dead(key, stored)? {
+    // A sync session removes such a record later.
+    if batch.keeps_dead(key, stored)? || batch.follows_gap(key, &stored.header) {
         return Ok(0);
     }
     if is_in_the_way(batch) {

@@ -2,6 +2,7 @@
 
 use super::*;
 use kvs_core::model::{TextPrefix, Timestamp};
+use kvs_core::proto::context::Run;
 use kvs_core::proto::quorum::{
     Base, Head, Proposal, Register, RequestKind, StatePage, Voter, VoterConfig, VoterReply,
     VoterRequest,
@@ -240,4 +241,121 @@ async fn an_epoch_keeps_the_first_successor_that_is_proposed() {
     };
     let decision = opened.store.votes().decide(attempt).await.unwrap().unwrap();
     assert_eq!(decision.next_config, Some(first));
+}
+
+/// A replica of the key `strong/k`, to which the tests deliver the writes of its register.
+struct Replica {
+    opened: Opened,
+    config: VoterConfig,
+}
+
+impl Replica {
+    async fn new() -> Self {
+        let clock = Fixed::new(START, 1);
+        let settings = Settings { dead_bytes_max: 0, ..settings() };
+        let opened = Opened::with(Arc::new(Memory::default()), &clock, &settings);
+        Self { config: found(&opened.store).await, opened }
+    }
+
+    fn dot(&self, count: u64) -> Dot {
+        Dot::new(self.config.actor(self.config.register(&key("strong/k"))), count)
+    }
+
+    /// The register's write with this number. Without a `body`, it is a delete.
+    fn write(&self, count: u64, body: Option<&[u8]>) -> Vec<(Key, Record)> {
+        let mut record = foreign(START + count, 2, body);
+        record.header.dot = self.dot(count);
+        vec![(key("strong/k"), record)]
+    }
+
+    async fn push(&self, count: u64, body: Option<&[u8]>) {
+        let replaced = Vec::from_iter((count > 1).then(|| self.dot(count - 1)));
+        let sessions = self.opened.store.sessions();
+        sessions.apply_pushed(self.write(count, body), Vec::new(), replaced).await.unwrap();
+    }
+
+    /// Opens a session with a peer that has seen this many writes.
+    async fn meet(&self, count: u64) -> Exchange {
+        self.meet_with(Run::up_to(self.dot(count))).await
+    }
+
+    async fn meet_with(&self, seen: Run) -> Exchange {
+        let (sessions, now) = (self.opened.store.sessions(), self.opened.store.shared.now());
+        let own = sessions.open(now).await.unwrap().unwrap();
+        let theirs = Arc::new(seen.into());
+        sessions.exchange(NodeId::from_u128(2), &own, theirs, now).await.unwrap()
+    }
+
+    /// Returns what a list finds if the voters have this many writes, or `None` if it has to ask them.
+    fn listed(&self, count: u64) -> Option<Vec<Bytes>> {
+        let store = &self.opened.store;
+        let mut counts = [(self.config.register(&key("strong/k")), count)].into();
+        store.votes().retain_unseen(&self.config, &mut counts);
+        let record = store.record_now(&key("strong/k")).unwrap();
+        let value = record.filter(|it| it.header.content != Content::Tombstone);
+        counts.is_empty().then_some(Vec::from_iter(value.map(|it| it.body)))
+    }
+}
+
+#[tokio::test]
+async fn a_session_adds_no_delete_of_a_value_that_has_arrived_in_another_way() {
+    for is_pushed in [true, false] {
+        let replica = Replica::new().await;
+        // Neither node has the key when they compare it.
+        let mut session = replica.meet(2).await;
+        if is_pushed {
+            replica.push(1, Some(b"old")).await;
+        } else {
+            replica.meet(1).await.apply(replica.write(1, Some(b"old")), Vec::new()).await.unwrap();
+        }
+        assert_eq!(session.finish().await.unwrap(), !is_pushed);
+        assert_eq!(replica.listed(2), None);
+        replica.push(2, None).await;
+        assert_eq!(replica.listed(2), Some(vec![]));
+    }
+}
+
+#[tokio::test]
+async fn a_session_adds_no_write_that_follows_a_gap_of_the_peer() {
+    let replica = Replica::new().await;
+    replica.push(1, Some(b"old")).await;
+    // The peer gets the first write too, and drops its tombstone before the key is compared.
+    let mut session = replica.meet_with(Run(replica.dot(2), replica.dot(3))).await;
+    session.apply(Vec::new(), vec![(key("strong/k"), None)]).await.unwrap();
+    assert!(!session.finish().await.unwrap());
+    assert_eq!(replica.listed(3), None);
+}
+
+#[tokio::test]
+async fn a_session_vouches_for_the_values_that_it_has_brought() {
+    let replica = Replica::new().await;
+    let mut session = replica.meet(2).await;
+    session.apply(replica.write(1, Some(b"kept")), Vec::new()).await.unwrap();
+    assert!(!session.finish().await.unwrap());
+    assert_eq!(replica.listed(2), Some(vec!["kept".into()]));
+}
+
+#[tokio::test]
+async fn a_tombstone_outlasts_the_earlier_writes_that_are_still_on_their_way() {
+    let replica = Replica::new().await;
+    replica.push(3, None).await;
+    replica.opened.store.maintenance().sweep().await.unwrap();
+    replica.push(1, Some(b"old")).await;
+    assert_eq!(replica.listed(3), Some(vec![]));
+}
+
+#[tokio::test]
+async fn a_session_removes_a_deleted_value_only_once_no_older_one_can_arrive() {
+    let replica = Replica::new().await;
+    replica.push(3, Some(b"new")).await;
+    let absent = || vec![(key("strong/k"), None)];
+    let mut session = replica.meet(4).await;
+    session.apply(Vec::new(), absent()).await.unwrap();
+    assert!(session.finish().await.unwrap());
+    assert_eq!([3, 4].map(|count| replica.listed(count)), [Some(vec!["new".into()]), None]);
+    let mut session = replica.meet(4).await;
+    session.apply(Vec::new(), absent()).await.unwrap();
+    assert!(!session.finish().await.unwrap());
+    replica.push(1, Some(b"old")).await;
+    assert_eq!(replica.listed(4), Some(vec![]));
 }

@@ -15,6 +15,7 @@ use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use crate::families::records::{Draft, NewValue, has_value};
 use crate::families::stored::{LocalFlags, Stored};
+use crate::session::UnionLimits;
 use crate::{Applied, Causal, Shared, StorageError, WriteError};
 use kvs_core::model::ancestry::Causality;
 use kvs_core::model::{Content, Dot, Header, Key, Record, SiteNumber};
@@ -36,6 +37,7 @@ pub(crate) enum Via {
     Session {
         /// The peer's context, copied before it read any of the records.
         seen: Arc<CausalContext>,
+        limits: Arc<UnionLimits>,
     },
     /// From a state that a majority of the voters has accepted.
     Quorum,
@@ -201,7 +203,7 @@ fn merge_key(
     }
     // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
     let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
-    let peer_has_seen = |dot| matches!(via, Via::Session { seen } if seen.contains(dot));
+    let peer_has_seen = |dot| matches!(via, Via::Session { seen, .. } if seen.contains(dot));
     let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
     let sent = sent.filter(|(theirs, _)| is_twin || !batch.has_seen(theirs.dot));
     if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
@@ -218,6 +220,12 @@ fn merge_key(
         return Ok(MergeOutcome::Kept);
     }
     let Some(current) = current else { return Ok(MergeOutcome::Empty) };
+    if let Via::Session { limits, .. } = via
+        && batch.follows_gap(key, &current.header)
+    {
+        limits.stop_at(current.header.dot);
+        return Ok(MergeOutcome::Kept);
+    }
     if !current.is_live(batch.now) {
         batch.remove(key, &current);
         return Ok(MergeOutcome::Empty);
@@ -257,7 +265,8 @@ fn take(
     let causal = match current {
         _ if key.is_strong() => None,
         Some(old) if batch.is_local(&old.header) => {
-            let is_unseen = matches!(via, Via::Session { seen } if !seen.contains(old.header.dot));
+            let is_unseen =
+                matches!(via, Via::Session { seen, .. } if !seen.contains(old.header.dot));
             batch.conflict(&old.header, &header, is_unseen)
         }
         // An older write is no successor, so this may be the last copy of the value.
@@ -268,6 +277,9 @@ fn take(
         _ => None,
     };
     batch.pending.let_go += u64::from(causal == Some(Causal::LetGo));
+    if key.is_strong() {
+        batch.shared.sync.note_arrival(header.dot, via);
+    }
     // Only a client's writes are pushed.
     let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
     batch.replace(key, current, (header, value), causal, cause);

@@ -214,3 +214,50 @@ async fn a_transaction_that_only_reads_leaves_no_trace() {
     let writes = [("kind", "write"), ("outcome", "done")];
     assert_eq!(client.metric("kvs_quorum_requests_total", &writes).await, 3);
 }
+
+#[tokio::test]
+async fn a_quorum_list_of_any_length_comes_in_pages() {
+    let testbed =
+        Testbed::alone().set("quorum.timeout", "60s").set("limits.body_bytes_max", "2MiB");
+    let node = testbed.set("limits.value_bytes_max", "1MiB").node("n1", &[]).await;
+    let many: Vec<_> = (0..1100).map(|n| format!("strong/many/dir/{n:04}")).collect();
+    let large: Vec<_> = (0..6).map(|n| format!("strong/large/{n}")).collect();
+    let grouped: Vec<_> = (0..1001).map(|n| format!("strong/@group/{n:04}")).collect();
+    let puts: Vec<_> = grouped.iter().map(|key| json!({"put": {"key": key, "data": 1}})).collect();
+    node.client.post_json("/txn", &json!({"success": puts})).await.expect(200);
+    let put = async |key: &str, bytes| {
+        node.client.put(&format!("/kv/{key}"), vec![b'x'; bytes]).await.expect(201);
+    };
+    for keys in many.chunks(50) {
+        futures_util::future::join_all(keys.iter().map(|key| put(key, 1))).await;
+    }
+    for key in &large {
+        put(key, 400_000).await;
+    }
+    put("strong/many/last", 1).await;
+    let many = [many, vec!["strong/many/last".to_owned()]].concat();
+    let all = [&grouped[..], &large, &many].concat();
+    for (prefix, keys) in [("/many", &many), ("/large", &large), ("/@group", &grouped), ("", &all)]
+    {
+        let path = format!("/scan/strong{prefix}?consistency=quorum&values=true");
+        let (mut listed, mut after) = (Vec::new(), String::new());
+        loop {
+            let page = node.client.get(&format!("{path}{after}")).await.expect(200).json();
+            listed.extend(
+                page["items"].as_array().expect("items").iter().map(|it| it["key"].clone()),
+            );
+            let Some(next) = page["next"].as_str() else { break };
+            after = format!("&after={next}");
+        }
+        assert_eq!(json!(listed), json!(keys), "{path}");
+        let stream =
+            node.client.send(Method::GET, &path, &[("accept", "application/x-ndjson")], "");
+        assert_eq!(stream.await.expect(200).text().matches("\"key\"").count(), keys.len());
+        let conditional = node.client.send(Method::GET, &path, &[("if-none-match", "*")], "");
+        conditional.await.refused(413, "too_many_operations");
+    }
+    for query in ["/many?", "?", "?limit=2&", "/@group?limit=1000&"] {
+        let ls = async |by| node.client.get(&format!("/ls/strong{query}consistency={by}")).await;
+        assert_eq!(ls("quorum").await.expect(200).json(), ls("local").await.json(), "{query}");
+    }
+}

@@ -1,7 +1,7 @@
 //! How chosen states reach the replicas, and how the replicas merge.
 
 use crate::Rule;
-use crate::state::{Ballot, Body, DRIFT, Head, KEYS, NODES, Record, SKEW, Store};
+use crate::state::{Ballot, Body, DRIFT, Head, KEYS, NODES, Record, SKEW, Store, register_of};
 use crate::world::World;
 
 /// What a proposer needs to publish a state.
@@ -16,16 +16,21 @@ pub struct Decided {
 }
 
 impl Store {
-    /// Returns whether the record wins.
+    /// Returns whether the record wins. The caller decides when to add its dot to the context.
     pub fn merge(&mut self, record: Record) -> bool {
         self.high_water = self.high_water.max(record.timestamp);
         let rank = |it: Record| (it.timestamp, it.dot);
         let wins = self.records[record.key].is_none_or(|own| rank(record) > rank(own));
-        let is_taken = self.context.insert(record.dot) && wins;
+        let is_taken = wins && !self.context.contains(&record.dot);
         if is_taken {
+            self.remove(record.key);
             self.records[record.key] = Some(record);
         }
         is_taken
+    }
+
+    pub fn remove(&mut self, key: usize) {
+        self.context.extend(self.records[key].take().map(|old| old.dot));
     }
 
     pub fn covers(&self, actor: u64, count: u64) -> bool {
@@ -56,7 +61,7 @@ impl World {
         let vote = disk.votes[register].clone();
         let has_base = disk.store.covers(actor, head.count - made.len() as u64);
         let has_state = vote.accepted == Some(ballot) || !self.obeys(Rule::SameBallot);
-        if has_base || has_state || !self.obeys(Rule::Gapless) {
+        if has_base || has_state {
             made.into_iter().for_each(|record| self.push(node, record));
         }
         if has_base || !has_state {
@@ -78,33 +83,37 @@ impl World {
         let first = *self.published.entry(record.dot).or_insert(record);
         self.check(first == record, "two records have one dot");
         self.check(record.timestamp <= self.now + 2 * DRIFT, "one clock dates a write far ahead");
-        let store = &mut self.nodes[node].disk.store;
-        let replaced = store.records[record.key].map(|old| old.dot);
-        if store.merge(record) {
+        let replaced = self.nodes[node].disk.store.records[record.key].map(|old| old.dot);
+        if self.receive(node, record) {
             for to in (0..NODES).filter(|to| *to != node) {
                 self.send((node, to), 0, 0, Body::Push(record, replaced));
             }
         }
     }
 
-    /// A session that is not complete covers only some keys, and does not unite the contexts.
-    pub fn sync(&mut self, a: usize, b: usize, is_whole: bool) {
-        let before = [a, b].map(|node| self.nodes[node].disk.store.clone());
-        for (node, other) in [(a, &before[1]), (b, &before[0])] {
-            for key in 0..KEYS {
-                let is_compared = is_whole || self.percent(50);
-                let store = &mut self.nodes[node].disk.store;
-                if is_compared && store.records[key] != other.records[key] {
-                    store.records[key].take_if(|own| other.context.contains(&own.dot));
-                    other.records[key].map(|theirs| store.merge(theirs));
-                }
-            }
-            if is_whole {
-                let store = &mut self.nodes[node].disk.store;
-                store.context.extend(&other.context);
-                store.high_water = store.high_water.max(other.high_water);
-            }
+    /// Merges a record that was pushed or published, and returns whether it wins.
+    pub fn receive(&mut self, node: usize, record: Record) -> bool {
+        let is_taken = self.take_record(node, record);
+        self.nodes[node].disk.store.context.insert(record.dot);
+        is_taken
+    }
+
+    pub fn take_record(&mut self, node: usize, record: Record) -> bool {
+        let is_taken = self.nodes[node].disk.store.merge(record);
+        if is_taken && self.obeys(Rule::Uncompared) {
+            self.nodes[node].process.sessions.iter_mut().for_each(|it| it.stop_at(record.dot));
         }
+        is_taken
+    }
+
+    /// Whether a node may remove a key's record without putting another in its place.
+    pub fn may_remove(&self, node: usize, key: usize) -> bool {
+        let store = &self.nodes[node].disk.store;
+        store.records[key].is_none_or(|Record { dot: (actor, count), .. }| {
+            actor != self.actor(node, register_of(key))
+                || store.covers(actor, count - 1)
+                || !self.obeys(Rule::Gap)
+        })
     }
 
     /// Drops a tombstone, or a value that has expired by every good clock.
@@ -118,8 +127,11 @@ impl World {
             return;
         }
         let now = self.now;
-        let is_dead =
-            |it: &mut Record| it.value.is_none() || it.ends.is_some_and(|at| at + SKEW < now);
-        self.nodes[node].disk.store.records[key].take_if(is_dead);
+        let is_dead = |it: Record| it.value.is_none() || it.ends.is_some_and(|at| at + SKEW < now);
+        if self.nodes[node].disk.store.records[key].is_some_and(is_dead)
+            && self.may_remove(node, key)
+        {
+            self.nodes[node].disk.store.remove(key);
+        }
     }
 }

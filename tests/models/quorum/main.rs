@@ -5,7 +5,7 @@
 //!
 //! There are five nodes, three keys and two registers. Messages are lost, late and repeated. Nodes
 //! are cut off, crash and lose their disks, voters change and clocks jump. Then everything heals.
-//! Sessions, foundings and reading a clock are atomic. Groups, limits on size, retries
+//! Foundings and reading a clock are atomic. Groups, limits on size, retries
 //! across a recovery and two quorums that meet are left to the other tests.
 //!
 //! - `KVS_SIM_SEEDS` (2000): the number of schedules that must pass with all rules
@@ -20,6 +20,7 @@ mod operator;
 mod proposer;
 mod schedule;
 mod scripts;
+mod session;
 mod state;
 mod voter;
 mod world;
@@ -91,10 +92,14 @@ rules! {
     SameBallot,
     /// A replica that has missed writes takes the whole state.
     Whole,
-    /// If it no longer can, it does not take the changes either.
-    Gapless,
     /// With the whole state, it drops the values that the state lacks.
     Prune,
+    /// A session adds no dot that is later than that of a record which has come another way meanwhile.
+    Uncompared,
+    /// A replica keeps a record until it has seen all earlier writes of the register.
+    Gap,
+    /// A session adds no dot that comes after a gap in the peer's context.
+    PeerGap,
     /// A voter whose vote and replica differ makes an empty attempt.
     Settle,
     /// A register overwrites what an earlier generation has left in the replicas.

@@ -21,7 +21,7 @@ impl World {
         }
         let mut votes = self.nodes[founder].disk.votes.clone();
         for peer in peers {
-            self.sync(founder, *peer, true);
+            self.sync(founder, *peer);
             for (vote, theirs) in votes.iter_mut().zip(&self.nodes[*peer].disk.votes) {
                 vote.adopt(theirs);
             }
@@ -145,6 +145,9 @@ impl World {
         // Its clients never learn when the others stop working on their requests.
         for made in self.history.iter_mut().filter(|made| made.node == node) {
             made.outcome.get_or_insert((i64::MAX, Some(Response::InDoubt)));
+        }
+        for other in &mut self.nodes {
+            other.process.sessions.retain(|session| session.peer != node);
         }
         let is_durable = self.obeys(Rule::Durable);
         let node = &mut self.nodes[node];

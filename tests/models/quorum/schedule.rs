@@ -18,6 +18,8 @@ enum Event {
     LosePatience,
     Publish,
     Sync,
+    OpenSession,
+    StepSession,
     Collect,
     Maintenance,
     SpreadConfig,
@@ -30,13 +32,15 @@ enum Event {
 }
 
 /// The weights that a schedule chooses from, so that some are calm and some have one kind of fault.
-const WEIGHTS: [(Event, &[u32]); 15] = [
+const WEIGHTS: [(Event, &[u32]); 17] = [
     (Event::Deliver, &[1000]),
     (Event::DeliverStalled, &[10, 60]),
     (Event::Request, &[10, 25, 50]),
     (Event::LosePatience, &[10, 20, 50]),
     (Event::Publish, &[3, 30]),
-    (Event::Sync, &[0, 5, 20]),
+    (Event::Sync, &[0, 3, 12]),
+    (Event::OpenSession, &[0, 5, 20]),
+    (Event::StepSession, &[30, 100]),
     (Event::Collect, &[0, 5]),
     (Event::Maintenance, &[5, 20]),
     (Event::SpreadConfig, &[3, 20]),
@@ -53,8 +57,9 @@ struct Weather {
     loss: usize,
     repeats: usize,
     reordering: usize,
-    /// Accepts that reach a minority, and forwards and pages that come late, make the hard cases.
-    stalls: [usize; 3],
+    /// Accepts that reach a minority, and forwards, pages and pushes that come late, make the hard
+    /// cases.
+    stalls: [usize; 4],
     keys: usize,
     lifetimes: usize,
     /// The only node whose clock is ever wrong. Without one, all are a little off.
@@ -78,7 +83,7 @@ impl World {
             loss: self.pick(&[0, 3, 10, 25]),
             repeats: self.pick(&[0, 5]),
             reordering: self.pick(&[3, 20, 70]),
-            stalls: [(); 3].map(|()| self.pick(&[0, 30, 55])),
+            stalls: [(); 4].map(|()| self.pick(&[0, 30, 55])),
             keys: 1 + self.below(KEYS),
             lifetimes: self.pick(&[0, 0, 30]),
             wrong_clock: Some(self.below(2 * NODES)).filter(|node| *node < NODES),
@@ -134,9 +139,15 @@ impl World {
                 let decided = self.nodes[node].process.unpublished.remove(at);
                 self.publish(node, decided);
             }
-            Event::Sync if !weather.is_cut(node, other) => {
-                let is_whole = self.percent(60);
-                self.sync(node, other, is_whole);
+            Event::Sync if !weather.is_cut(node, other) => self.sync(node, other),
+            Event::OpenSession if !weather.is_cut(node, other) => self.open_session(node, other),
+            Event::StepSession if !self.nodes[node].process.sessions.is_empty() => {
+                let at = self.below(self.nodes[node].process.sessions.len());
+                if self.percent(10) {
+                    self.nodes[node].process.sessions.remove(at);
+                } else {
+                    self.step_session(node, at);
+                }
             }
             Event::Collect => self.collect(node, other % KEYS),
             Event::Maintenance => self.run_maintenance(node),
@@ -183,6 +194,7 @@ impl World {
             Body::Accept(_) => weather.stalls[0],
             Body::Fetch | Body::Page(..) => weather.stalls[1],
             Body::Relay(_) | Body::Forward(_) => weather.stalls[2],
+            Body::Push(..) => weather.stalls[3],
             _ => 0,
         };
         if self.percent(stalls) {
@@ -319,13 +331,13 @@ impl World {
             self.drain();
             self.run_maintenance(node);
             (0..NODES).for_each(|node| self.work_off(node));
-            self.sync(node, (node + 1) % NODES, true);
+            self.sync(node, (node + 1) % NODES);
             calm_turns = if self.configs.len() > configs { 0 } else { calm_turns + 1 };
             if calm_turns == 5 * NODES {
                 break;
             }
         }
-        (0..2 * NODES).for_each(|node| self.sync(node % NODES, (node + 1) % NODES, true));
+        (0..2 * NODES).for_each(|node| self.sync(node % NODES, (node + 1) % NODES));
     }
 
     /// All voters must vote, and every replica must equal the registers.

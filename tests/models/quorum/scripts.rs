@@ -3,12 +3,12 @@
 use crate::history::Operation::{self, Delete, Get, Increment, Put, Swap};
 use crate::history::Response;
 use crate::proposer::Phase;
-use crate::state::{Body, DRIFT, Message, NODES};
+use crate::state::{Body, DRIFT, KEYS, Message, NODES};
 use crate::world::World;
 
 type Script = fn(&mut World);
 
-pub const ALL: [(&str, Script); 11] = [
+pub const ALL: [(&str, Script); 15] = [
     ("new voters fetch a write that was never chosen", fetch_an_unchosen_write),
     ("an old ballot is higher than the new ones", outlive_an_epoch),
     ("a page arrives after a promise", receive_a_late_page),
@@ -20,6 +20,10 @@ pub const ALL: [(&str, Script); 11] = [
     ("a voter returns after a recovery", return_after_a_recovery),
     ("a copy returns after a recovery", return_with_an_orphan),
     ("the founder has dropped the latest tombstone", recover_after_a_collection),
+    ("a push arrives between a session's comparison and its end", push_during_a_session),
+    ("a push arrives after its key's tombstone was dropped", push_after_a_collection),
+    ("a push arrives after a session has removed its key", push_after_a_removal),
+    ("a peer closes its gap and drops a tombstone during a session", collect_during_a_session),
 ];
 
 impl World {
@@ -72,6 +76,17 @@ impl World {
             self.publish(node, decided);
         }
         self.net.clear();
+    }
+
+    /// Has a voter write and publish. Returns its push to node 3, and loses the others.
+    fn write_and_hold_push(&mut self, node: usize, operation: Operation) -> Message {
+        self.act(node, operation, &[0, 1, 2], &[0, 1, 2]);
+        self.net.clear();
+        let decided = self.nodes[node].process.unpublished.pop().expect("it is chosen");
+        self.publish(node, decided);
+        let mut pushes = std::mem::take(&mut self.net);
+        pushes.retain(|push| push.to == 3);
+        pushes.pop().expect("it has pushed")
     }
 
     fn begin_with_a_value(&mut self) {
@@ -137,7 +152,7 @@ fn publish_after_a_gap(world: &mut World) {
     world.crash(0);
     world.publish_alone(2);
     world.collect(2, 0);
-    (0..2 * NODES).for_each(|node| world.sync(node % NODES, (node + 1) % NODES, true));
+    (0..2 * NODES).for_each(|node| world.sync(node % NODES, (node + 1) % NODES));
 }
 
 fn elect_distant_voters(world: &mut World) {
@@ -153,7 +168,7 @@ fn set_a_disk_back(world: &mut World) {
     world.publish_alone(0);
     world.crash(1);
     world.nodes[1].disk = snapshot;
-    world.sync(1, 0, true);
+    world.sync(1, 0);
     world.act(2, Get, &[1, 2], &[1, 2]);
 }
 
@@ -170,7 +185,7 @@ fn recover_from_a_copy(world: &mut World) {
     world.begin_with_a_value();
     let put = world.act(1, Put(2000), &[0, 1], &[0, 1]);
     world.publish_alone(1);
-    world.sync(1, 3, true);
+    world.sync(1, 3);
     world.recover_after(put);
 }
 
@@ -201,11 +216,68 @@ fn recover_after_a_collection(world: &mut World) {
     world.nodes[1].offset = DRIFT / 2;
     world.act(1, Delete(None), &[0, 1], &[0, 1]);
     world.publish_alone(1);
-    world.sync(1, 2, true);
+    world.sync(1, 2);
     world.collect(2, 0);
     world.found(2, &[]);
     world.act(2, Put(2000), &[2], &[2]);
     world.work_off(2);
     world.drain();
-    world.sync(1, 2, true);
+    world.sync(1, 2);
+}
+
+fn push_during_a_session(world: &mut World) {
+    world.begin_quorum(&[0, 1, 2]);
+    let late = world.write_and_hold_push(0, Put(1000));
+    world.write_and_hold_push(0, Delete(None));
+    // Node 1 publishes the whole state, and so knows of the delete without a tombstone.
+    world.act(1, Swap(Some(1), 2000), &[1, 2], &[1, 2]);
+    world.publish_alone(1);
+    world.open_session(3, 1);
+    (0..KEYS).for_each(|_| world.step_session(3, 0));
+    world.deliver(&late);
+    world.step_session(3, 0);
+    world.list(3, 0);
+    world.drain();
+}
+
+fn push_after_a_collection(world: &mut World) {
+    world.begin_quorum(&[0, 1, 2]);
+    let writes = [Put(1000), Put(2000), Delete(None)];
+    let [late, _, delete] = writes.map(|write| world.write_and_hold_push(0, write));
+    world.deliver(&delete);
+    world.collect(3, 0);
+    world.deliver(&late);
+    world.list(3, 0);
+    world.drain();
+}
+
+fn push_after_a_removal(world: &mut World) {
+    world.begin_quorum(&[0, 1, 2]);
+    let [late, _, last] = [1000, 2000, 3000].map(|it| world.write_and_hold_push(0, Put(it)));
+    world.deliver(&last);
+    // The voters answer the list before the delete, but their answers are slow.
+    world.list(3, 0);
+    world.flow(|message| matches!(message.body, Body::Count(_)));
+    let answers = std::mem::take(&mut world.net);
+    world.write_and_hold_push(0, Delete(None));
+    world.collect(0, 0);
+    world.open_session(3, 0);
+    world.step_session(3, 0);
+    world.deliver(&late);
+    world.net = answers;
+    world.drain();
+}
+
+fn collect_during_a_session(world: &mut World) {
+    world.begin_quorum(&[0, 1, 2]);
+    let writes = [Put(1000), Put(2000), Delete(None)];
+    let [first, _, delete] = writes.map(|write| world.write_and_hold_push(0, write));
+    world.deliver(&first);
+    world.deliver(&Message { to: 4, ..delete });
+    world.open_session(3, 4);
+    world.deliver(&Message { to: 4, ..first });
+    world.collect(4, 0);
+    (0..=KEYS).for_each(|_| world.step_session(3, 0));
+    world.list(3, 0);
+    world.drain();
 }

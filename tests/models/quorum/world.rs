@@ -13,6 +13,7 @@ use crate::copies::Decided;
 use crate::history::{Call, Operation, Response, is_linearizable};
 use crate::list::List;
 use crate::proposer::Queue;
+use crate::session::Session;
 use crate::state::{
     Body, DRIFT, Disk, Dot, KEYS, Message, NODES, REGISTERS, Record, Request, Voter, VoterConfig,
 };
@@ -27,6 +28,7 @@ pub struct Process {
     pub unpublished: Vec<Decided>,
     /// By their indexes in the history.
     pub lists: BTreeMap<usize, List>,
+    pub sessions: Vec<Session>,
     /// For each register, who has handed it over, and whether that voter was ready in this epoch.
     pub fetched: [BTreeMap<usize, bool>; REGISTERS],
 }
@@ -185,9 +187,8 @@ impl World {
             Body::Forward(batch) if has_config => self.host(node, register, batch.clone()),
             Body::Forwarded(number, answers) => self.take_answers(message, *number, answers),
             Body::Push(record, replaced) => {
-                let store = &mut self.nodes[node].disk.store;
-                store.merge(*record);
-                store.context.extend(replaced);
+                self.receive(node, *record);
+                self.nodes[node].disk.store.context.extend(replaced);
             }
             Body::VoterConfig => self.learn(node, message.config.clone()),
             _ => {}

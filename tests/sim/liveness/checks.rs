@@ -25,7 +25,7 @@ const ATTEMPTS: usize = 3;
 pub(super) struct Response {
     /// 0 if there was none.
     pub status: u16,
-    text: String,
+    pub text: String,
 }
 
 impl Response {
@@ -77,7 +77,13 @@ impl Run {
         response
     }
 
-    async fn demand(&mut self, slot: usize, method: &str, path: &str, body: &str) -> String {
+    pub(super) async fn demand(
+        &mut self,
+        slot: usize,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> String {
         self.count("requests");
         // A site only learns from a failure that its hub is among the sick, and so may the next one be.
         let hubs = if slot == self.members() { 1 + self.faults.len() } else { 1 };

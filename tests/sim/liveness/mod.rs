@@ -26,6 +26,7 @@ use kvs_core::model::{CaHash, Prefix, SiteKey};
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
 use kvs_server::node::NodeError;
+use kvs_store::Lifetime;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
@@ -38,6 +39,8 @@ use crate::mirror::Mirror;
 use crate::node::{Install, Up};
 use crate::plan::{DAY, Event, Noise, Plan, pick};
 use crate::strong::clients::{Book, Client};
+use crate::strong::edges::put;
+use crate::topology::Location;
 use crate::world::{World, in_virtual_time};
 use crate::{many, regressions};
 use faults::Fault;
@@ -213,6 +216,10 @@ impl Run {
             }
         }
         self.world.network().set_noise(Noise::draw(&mut self.rng));
+        // Node 0's pushes then come later than the news that the others pass on.
+        for far in (2..self.members()).filter(|_| plan.seed % 3 == 2) {
+            self.world.network().set_delay((0, far), 6 * STEP);
+        }
         while !self.world.agenda.is_empty() {
             self.pass(SECOND).await;
         }
@@ -479,6 +486,40 @@ fn only_a_request_that_waits_gives_a_lost_route_time_to_return() {
             assert_eq!(began.elapsed().as_secs(), seconds, "{path}");
         }
         run.demand_at_once(0, "GET", "/health/ready").await;
+    });
+}
+
+#[test]
+fn consul_lists_a_busy_group_at_once_and_never_tears_a_semaphore() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        run.stop_clients();
+        let location = Location { distance: SECOND / 60, ..Location::default() };
+        (0..run.members()).for_each(|slot| run.world.network().relocate(slot, location));
+        for name in ["@group/a", "plain/a", "semaphore/.lock"] {
+            let (quorum, key) = (run.up(1).quorum.clone(), format!("strong/{name}"));
+            tokio::spawn(async move {
+                loop {
+                    let (quorum, write) = (quorum.clone(), put(&key, 1, Lifetime::Unbounded));
+                    tokio::spawn(async move { quorum.write(write, None).await });
+                    sleep(SECOND / 50).await;
+                }
+            });
+        }
+        run.pass(SECOND).await;
+        let passes = |run: &Run| {
+            let labels = [("kind", "list"), ("outcome", "done")];
+            run.up(0).metrics.quorum_requests.get_or_create(&labels).get()
+        };
+        for (prefix, status, seconds) in
+            [("@group", 200, 0), ("plain", 200, 5), ("semaphore", 500, 10)]
+        {
+            let (began, before) = (Instant::now(), passes(&run));
+            let response =
+                run.send(0, "GET", &format!("/v1/kv/strong/{prefix}/?recurse"), "").await;
+            assert_eq!((response.status, began.elapsed().as_secs()), (status, seconds), "{prefix}");
+            assert_eq!(passes(&run) == before + 1, prefix == "@group", "{prefix}");
+        }
     });
 }
 

@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use kvs_cluster::quorum::{Quorum, QuorumError};
 use kvs_core::model::patch::{Patch, PatchOperation, Pointer};
 use kvs_core::model::{
-    Condition, ContentType, Expected, Header, Key, Prefix, Receipt, Timestamp, json,
+    Condition, ContentType, Expected, Header, Key, Prefix, Receipt, TextPrefix, Timestamp, json,
 };
 use kvs_store::{
     Change, Entry, Lifetime, OperationResult, PatchChange, Store, Txn, TxnDone, Write, WriteError,
@@ -320,8 +320,7 @@ impl Client {
         };
         let reads = keys.map(|key| self.request(request.generation, key, Operation::Get));
         let places = reads.each_ref().map(|read| self.book().begin(read));
-        let listed = async { self.quorum.pages((&prefix).into()).await?.try_concat().await };
-        let listed = listed.await.map(BTreeMap::from_iter);
+        let listed = list(&self.quorum, (&prefix).into()).await.map(BTreeMap::from_iter);
         for (read, at) in reads.iter().zip(places) {
             self.end(read, at, listed.as_ref().ok().map(|listed| saw(listed.get(&read.key))));
         }
@@ -369,6 +368,10 @@ impl Client {
             }
         }
     }
+}
+
+pub async fn list(quorum: &Quorum, prefix: TextPrefix) -> Result<Vec<(Key, Entry)>, QuorumError> {
+    quorum.pages(prefix, None).await?.map_ok(|page| page.values).try_concat().await
 }
 
 /// Returns the twins in the group of `key`.

@@ -13,6 +13,7 @@ use kvs_store::repair::repair;
 use kvs_store::{Change, Duty, Lifetime, StorageError, Write, WriteError};
 use tokio::time::{Instant, sleep};
 
+use super::clients::list;
 use crate::clock::EPOCH_US;
 use crate::node::{Node, Up};
 use crate::plan::{DAY, HOUR_US, Noise, Plan};
@@ -22,10 +23,10 @@ use crate::world::{World, in_virtual_time};
 const SECOND: Duration = Duration::from_secs(1);
 const LOCK: &str = "strong/@job/lock";
 
-struct Cluster(World);
+pub(super) struct Cluster(pub World);
 
 /// Four nodes on fast links, without clients or faults.
-fn calm() -> Plan {
+pub(super) fn calm() -> Plan {
     let mut plan = Plan { tombstones_kept: DAY, ..crate::regressions::plan(4, []) };
     plan.load.clients = 0;
     plan.noise.delay_ms_max = 1;
@@ -35,12 +36,7 @@ fn calm() -> Plan {
 /// Runs a test in which the first `voters` vote.
 fn with_quorum(voters: usize, plan: Plan, test: impl AsyncFnOnce(&mut Cluster)) {
     in_virtual_time(1, async {
-        let mut world = World::new(plan);
-        (0..4).for_each(|slot| world.start(slot));
-        world.agree().await;
-        let mut cluster = Cluster(world);
-        let names = names(0..voters);
-        cluster.node(0).quorum.init(&names, false, || async { Ok(()) }).await.expect("all are up");
+        let mut cluster = Cluster::found(voters, World::new(plan)).await;
         test(&mut cluster).await;
         cluster.0.check_panics();
     });
@@ -54,7 +50,7 @@ fn key(text: &str) -> Key {
     Key::parse(text).expect("a key")
 }
 
-fn put(name: &str, bytes: usize, lifetime: Lifetime) -> Write {
+pub fn put(name: &str, bytes: usize, lifetime: Lifetime) -> Write {
     let change = Change::put(ContentType::octet_stream(), vec![0; bytes].into(), lifetime);
     Write { key: key(name), change, conditions: Vec::new(), uuid: None }
 }
@@ -69,11 +65,19 @@ fn is_held(result: &Result<Receipt, QuorumError>) -> bool {
 }
 
 impl Cluster {
-    fn node(&self, slot: usize) -> &Up {
+    pub async fn found(voters: usize, mut world: World) -> Self {
+        (0..4).for_each(|slot| world.start(slot));
+        world.agree().await;
+        let (cluster, names) = (Self(world), names(0..voters));
+        cluster.node(0).quorum.init(&names, false, || async { Ok(()) }).await.expect("all are up");
+        cluster
+    }
+
+    pub fn node(&self, slot: usize) -> &Up {
         self.0.nodes[slot].up.as_ref().expect("it is up")
     }
 
-    async fn write(&self, slot: usize, write: Write) -> Result<Receipt, QuorumError> {
+    pub async fn write(&self, slot: usize, write: Write) -> Result<Receipt, QuorumError> {
         self.node(slot).quorum.write(write, None).await
     }
 
@@ -82,8 +86,7 @@ impl Cluster {
     }
 
     async fn list(&self, slot: usize, prefix: &str) -> Vec<uuid::Uuid> {
-        let pages = self.node(slot).quorum.pages(prefix.into()).await.expect("a majority");
-        let listed = futures_util::TryStreamExt::try_concat(pages).await.expect("a majority");
+        let listed = list(&self.node(slot).quorum, prefix.into()).await.expect("a majority");
         listed.iter().map(|(_, entry)| entry.header.version.uuid).collect()
     }
 
@@ -226,7 +229,7 @@ fn a_member_that_has_long_been_cut_off_refuses_at_once() {
             let quorum = &cluster.node(slot).quorum;
             assert!(matches!(quorum.read(&key(LOCK)).await, Err(QuorumError::NoQuorum(_))));
             assert!(matches!(cluster.put(slot, LOCK, 1).await, Err(QuorumError::NoQuorum(_))));
-            assert!(quorum.pages("strong/a/".into()).await.is_err());
+            assert!(list(quorum, "strong/a/".into()).await.is_err());
         }
         assert_eq!(began.elapsed(), Duration::ZERO);
         cluster.0.network().uncut(cut);
@@ -579,4 +582,53 @@ fn a_value_that_an_outnumbered_clock_hides_cannot_be_replaced() {
         sleep(61 * SECOND).await;
         store.write(create()).await.expect("it has expired by every clock");
     });
+}
+
+#[test]
+fn a_write_whose_voter_loses_power_is_in_doubt_and_safe_to_retry() {
+    with_quorum(3, calm(), async |cluster| {
+        // Node 3 prefers the voter that is near.
+        (1..3).for_each(|far| cluster.0.network().set_delay((far, 3), SECOND / 50));
+        sleep(10 * SECOND).await;
+        let millis = u64::try_from(EPOCH_US / 1000).expect("a date") + 10_000;
+        let uuid = uuid::Builder::from_unix_timestamp_millis(millis, &[0; 10]).into_uuid();
+        let write = || Write { uuid: Some(uuid), ..lock() };
+        cluster.put(3, "strong/a", 1).await.expect("all are up");
+        cluster.0.lose_power(0, usize::MAX);
+        assert!(matches!(cluster.write(3, write()).await, Err(QuorumError::OutcomeUnknown)));
+        for slot in [3, 1] {
+            assert_eq!(cluster.write(slot, write()).await.expect("two voters are up").uuid, uuid);
+        }
+        assert_eq!(cluster.voted(1, LOCK), 1);
+    });
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_voter_that_has_missed_many_large_values_soon_stands_in_for_another() {
+    const ROUND_TRIP: Duration = Duration::from_millis(70);
+    // The voter that was away answers the clients, or only votes.
+    for slot in [2, 0] {
+        with_quorum(3, calm(), async |cluster| {
+            cluster.0.take_down(2);
+            let names: Vec<_> = (0..600).map(|number| format!("strong/a/{number}")).collect();
+            let puts = names.iter().map(|name| cluster.put(0, name, 20_000));
+            futures_util::future::try_join_all(puts).await.expect("a majority is left");
+            let location = Location { distance: ROUND_TRIP / 4, ..Location::default() };
+            (0..4).for_each(|slot| cluster.0.network().relocate(slot, location));
+            cluster.0.start(2);
+            sleep(2 * SECOND).await;
+            cluster.0.nodes[1].up.take().expect("it is up").stop().await;
+            let began = Instant::now();
+            let read = async |name: &String| {
+                cluster.node(slot).quorum.read(&key(name)).await.expect("a majority is up");
+            };
+            futures_util::future::join_all(names.iter().take(100).map(read)).await;
+            let reads = began.elapsed();
+            // This prefix could cover a group, so the list has to read every register.
+            assert_eq!(cluster.list(slot, "strong/").await.len(), names.len());
+            println!("n{slot}: reads {reads:?}, list {:?}", began.elapsed() - reads);
+            assert!(reads < 20 * ROUND_TRIP, "the reads through n{slot} took {reads:?}");
+        });
+    }
 }

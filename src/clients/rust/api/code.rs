@@ -113,8 +113,8 @@ codes! {
     KeyTooLong = "key_too_long", 413, None, "Key too long",
         "A key is longer than 1,024 bytes.";
     TooManyOperations = "too_many_operations", 413, None, "Too many operations",
-        "The request exceeds `limits.txn_operations_max` or `limits.range_operations_max`, or lists \
-         more than 1,000 keys from the quorum.";
+        "The request exceeds `limits.txn_operations_max` or `limits.range_operations_max`, or is a \
+         conditional listing of more than 1,000 keys from the quorum.";
     NotJson = "not_json", 409, None, "Not JSON",
         "Only JSON values can be patched.";
     PatchFailed = "patch_failed", 409, None, "Patch failed",

@@ -121,11 +121,16 @@ impl Head {
         self.last.map_or(0, |last| last.counter.get())
     }
 
+    /// Estimates the size of the state.
+    #[must_use]
+    pub fn size(&self) -> u64 {
+        self.bytes.saturating_add(self.remembered.saturating_mul(128))
+    }
+
     /// Whether the head alone shows that the state is [large](Proposal::is_large).
     #[must_use]
     pub fn is_large(&self) -> bool {
-        self.bytes.saturating_add(self.remembered.saturating_mul(128))
-            > SMALL_STATE_BYTES_MAX as u64
+        self.size() > SMALL_STATE_BYTES_MAX as u64
     }
 
     /// The dots of those writes.

@@ -302,8 +302,12 @@ impl QuorumReader {
         self.0.read(key).await
     }
 
-    pub(in crate::ops) async fn pages(&self, prefix: TextPrefix) -> Result<Pages<'_>, QuorumError> {
-        self.0.pages(prefix).await
+    pub(in crate::ops) async fn pages(
+        &self,
+        prefix: TextPrefix,
+        after: Option<Key>,
+    ) -> Result<Pages<'_>, QuorumError> {
+        self.0.pages(prefix, after).await
     }
 
     pub(in crate::ops) async fn status(&self) -> Result<QuorumStatus, QuorumError> {

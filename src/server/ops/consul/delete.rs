@@ -29,8 +29,9 @@ impl Consul<'_> {
     }
 
     async fn delete_strong(self, caller: &Caller, scope: &Scope) -> Result<(), Error> {
-        let pages = self.ops.promptly(strong_pages(self.ops, scope)).await?;
-        let entries = pages.map_ok(|page| stream::iter(page).map(Ok::<_, Error>)).try_flatten();
+        let pages = self.ops.promptly(strong_pages(self.ops, scope, None)).await?;
+        let entries =
+            pages.map_ok(|page| stream::iter(page.values).map(Ok::<_, Error>)).try_flatten();
         entries
             .boxed()
             .try_for_each_concurrent(keys_at_once(caller), |(key, _)| {

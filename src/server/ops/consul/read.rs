@@ -18,6 +18,8 @@ use kvs_store::feed::Scope;
 
 /// How long a local read waits for the majority to free its keys.
 const FREEING_WAIT: Duration = Duration::from_millis(250);
+/// The end of the key in which Consul's clients list the holders of a semaphore.
+const SEMAPHORE_SUFFIX: &str = "/.lock";
 
 pub(crate) enum ConsulQuery {
     Key(Key),
@@ -155,24 +157,42 @@ impl Consul<'_> {
         }
     }
 
-    /// A quorum list is not a snapshot, but two equal ones in a row are as good as one.
+    /// Repeats a list that is not a snapshot, because two equal ones in a row are as good as one.
+    ///
+    /// After `quorum.timeout`, it is enough that no semaphore's list of holders has changed. Each
+    /// holder had its own key before the earlier pass saw it there, so the later pass finds that key.
+    /// A client that missed the key would take the holder for dead, and give its place away.
     async fn gather_settled(
         self,
         reader: &RangeReader<'_>,
         naming: &Naming,
     ) -> Result<Reserved<Gathered>, Error> {
-        if reader.consistency == Consistency::Local {
-            return reader.gather(naming).await;
-        }
-        let deadline = self.ops.clock().instant() + self.ops.config().quorum.timeout;
+        let (began, timeout) = (self.ops.clock().instant(), self.ops.config().quorum.timeout);
         let mut previous = None;
         loop {
             let found = reader.gather(naming).await?;
-            let digest = Some(found.value.digest);
-            if digest == previous || self.ops.clock().instant() >= deadline {
+            if reader.is_snapshot() {
                 return Ok(found);
             }
-            previous = digest;
+            let Gathered { entries, digest, .. } = &found.value;
+            let holders = entries.iter().filter(|(name, _)| name.ends_with(SEMAPHORE_SUFFIX));
+            let holders: Vec<_> = holders.map(|(_, (_, entry))| entry.header.version).collect();
+            let waited = self.ops.clock().instant() - began;
+            let is_settled = match &previous {
+                Some((before, _)) if before == digest => true,
+                Some((_, before)) => waited >= timeout && *before == holders,
+                None => waited >= timeout && holders.is_empty(),
+            };
+            if is_settled {
+                return Ok(found);
+            } else if waited >= 2 * timeout && previous.is_some() {
+                return Err(Error::fixed(
+                    Code::Overloaded,
+                    "a semaphore under this prefix keeps changing, so the list could not be read \
+                     consistently; try again, or keep the semaphore in a group (`strong/@NAME/`)",
+                ));
+            }
+            previous = Some((*digest, holders));
         }
     }
 }
