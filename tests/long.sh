@@ -20,7 +20,8 @@
 #   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
 #               killed, then 10,000 strong increments while each voter in turn is emptied.
 #   restarts    Makes KVS_TEST_SCALE rolling restarts of four nodes under load. No strong request
-#               may fail.
+#               may fail. Then restarts as many members under a writer of a local key, which must
+#               lose no increment.
 #   rollouts    Makes 10 applies under cuts, slow links and `kill -9`, and cuts a follower's power 4
 #               times, both multiplied by KVS_TEST_SCALE. KVS_CHAOS_SEED (random) repeats the faults.
 #   sentinel    Runs a real Redis Sentinel under a follower for KVS_TEST_SCALE minutes, with the
@@ -242,7 +243,10 @@ run_locks() {
 }
 
 run_restarts() {
-    count_tests cluster::strong::rolling && slow_tests cluster::strong::rolling
+    local name
+    for name in cluster::strong::rolling cluster::restarts::a_single_writer; do
+        count_tests "$name" && slow_tests "$name" || return 1
+    done
 }
 
 run_limits() {

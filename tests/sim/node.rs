@@ -148,9 +148,9 @@ impl Up {
         Api { router: kvs_server::http::router(self.ops.clone()), ended: self.killed.clone() }
     }
 
-    /// Returns whether the initial sync is over.
+    /// Returns whether the initial sync, or the wait after a restart, is over.
     pub fn serves(&self) -> bool {
-        !*self.syncing.borrow()
+        !*self.syncing.borrow() && !*self.catching_up.borrow()
     }
 
     /// Whether the Merkle tree must agree with the records now.
@@ -235,6 +235,7 @@ impl Node {
             me,
             keys: None,
             certificates: Vec::new(),
+            was_serving: false,
         };
         let mut node = node::Node::start(parts, Tasks::default());
         let (ops, quorum) = (node.ops.clone(), node.quorum.clone());

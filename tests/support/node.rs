@@ -205,7 +205,8 @@ impl Place {
         ended
     }
 
-    /// Starts the node and waits until it is ready or, if it has seeds or hubs, until it is listening.
+    /// Starts the node and waits until it is ready. It does not wait for an initial sync if the node
+    /// has seeds or hubs.
     pub async fn start(self) -> Node {
         let logged = fs::read(self.log_file()).map_or(0, |log| log.len());
         let out = self.dir.join("out");
@@ -304,12 +305,11 @@ impl Node {
         if let Some(status) = self.child.try_wait().expect("its status") {
             panic!("{} ended instead of serving: {status}", self.place.name);
         }
-        if self.place.surroundings.ready_in_log
-            || self.place.has_seeds()
-            || self.place.join.is_some()
-        {
-            let log = self.log();
-            let found = log.get(logged..).and_then(|new| new.split_once("listening http="));
+        let log = self.log();
+        let log = log.get(logged..).unwrap_or_default();
+        let may_sync = self.place.has_seeds() || self.place.join.is_some();
+        if self.place.surroundings.ready_in_log || (may_sync && !log.contains("catching up")) {
+            let found = log.split_once("listening http=");
             if let Some((rest, _)) = found.and_then(|(_, rest)| rest.split_once('\n')) {
                 return Ok(format!("http={rest}"));
             }

@@ -31,7 +31,8 @@ pub(crate) struct NodeRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Failover {
     Never,
-    /// A local write. Another node could not tell that it is a retry.
+    /// A local write. Another node could not tell that it is a retry. It also moves on from a node
+    /// that refuses it because that node is starting or stopping.
     IfUnsent,
     /// A strong write. It could count twice if its uuid has no date and has been forgotten.
     IfUnwritten,
@@ -160,7 +161,7 @@ impl NodeRequest {
         let is_unwritten = is_unsent || error.status() == Some(503);
         match self.failover {
             Failover::Never => false,
-            Failover::IfUnsent => is_unsent,
+            Failover::IfUnsent => is_unsent || matches!(error.code(), "syncing" | "shutting_down"),
             Failover::IfUnwritten => is_unwritten,
             Failover::Always => is_unwritten || error.is_in_doubt(),
         }

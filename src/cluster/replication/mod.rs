@@ -63,7 +63,7 @@ pub use leave::{LeaveError, leave};
 pub(crate) use partial::TransferBuffers;
 use shared::{RUNS_HELD_MAX, Shared};
 use status::Statuses;
-use timing::{ANSWER_WAIT, PAUSE, SHORT_PAUSE, SLOW};
+use timing::{ANSWER_WAIT, LAN_ROUND_TRIP, PAUSE, SHORT_PAUSE, SLOW};
 use waiters::SyncWaiters;
 
 /// The number of probe periods between heartbeats.
@@ -174,7 +174,7 @@ impl Replication {
         loop {
             tokio::select! {
                 biased;
-                () = stop.cancelled() => break,
+                () = stop.cancelled() => break deliver_last_writes(&shared).await,
                 changed = self.members.changed() => {
                     if changed.is_err() {
                         break;
@@ -214,6 +214,18 @@ impl Replication {
             }
         }
         shared.connections().iter().for_each(|it| it.link.close(Closed::ShuttingDown));
+    }
+}
+
+/// Gives the pushes a moment to arrive, so that a client that fails over finds its latest writes.
+async fn deliver_last_writes(shared: &Shared) {
+    let deadline = shared.clock.instant() + SLOW;
+    let lacks_writes = |id: &NodeId| shared.store.sessions().unseen(*id) > Some(0);
+    while shared.settings.push
+        && shared.clock.instant() < deadline
+        && shared.connected.borrow().keys().any(lacks_writes)
+    {
+        sleep(LAN_ROUND_TRIP / 4).await;
     }
 }
 

@@ -169,6 +169,8 @@ pub struct SyncConfig {
     #[serde(deserialize_with = "span")]
     pub bootstrap_wait: Duration,
     pub serve_alone: bool,
+    #[serde(deserialize_with = "span_or_zero")]
+    pub catch_up_wait: Duration,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -203,6 +205,13 @@ pub struct LimitsConfig {
 fn span<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
     duration::parse(&text).map_err(serde::de::Error::custom)
+}
+
+fn span_or_zero<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+    match String::deserialize(from)?.as_str() {
+        "0" | "0s" => Ok(Duration::ZERO),
+        text => duration::parse(text).map_err(serde::de::Error::custom),
+    }
 }
 
 fn some_span<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {

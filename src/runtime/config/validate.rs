@@ -134,6 +134,7 @@ impl Config {
             ("sync.interval", self.sync.interval, ms(100), day),
             ("sync.clock_drift_max", self.sync.clock_drift_max, ms(1), day),
             ("sync.bootstrap_wait", self.sync.bootstrap_wait, ms(1), hour),
+            ("sync.catch_up_wait", self.sync.catch_up_wait.max(ms(1)), ms(1), hour),
             ("quorum.timeout", self.quorum.timeout, ms(100), s(300)),
             ("limits.request_timeout", limits.request_timeout, ms(100), hour),
             ("limits.idle_timeout", limits.idle_timeout, s(1), hour),

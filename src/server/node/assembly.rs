@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::gossip_keys::{KeyRotation, SecretFile};
-use super::{NodeError, members, tasks};
+use super::{NodeError, catch_up, members, tasks};
 use crate::http;
 use crate::ops::{Backups, Consul, Handles, Ops, PublicKeys};
 use kvs_cluster::gossip::{Datagrams, Gossip};
@@ -60,6 +60,8 @@ pub struct NodeParts {
     pub keys: Option<watch::Receiver<Arc<PublicKeys>>>,
     /// The certificates whose expiry it reports.
     pub certificates: Vec<watch::Receiver<CertificateLife>>,
+    /// Whether this process was serving just before, and so has no reason to catch up first.
+    pub was_serving: bool,
 }
 
 /// How a node reaches others. This also decides what kind of node it is.
@@ -120,7 +122,17 @@ impl Node {
     /// Starts a node's parts. They stop before those that are already among the `tasks`.
     #[must_use]
     pub fn start(parts: NodeParts, mut tasks: Tasks) -> Self {
-        let NodeParts { config, clock, metrics, store, me, transport, keys, certificates } = parts;
+        let NodeParts {
+            config,
+            clock,
+            metrics,
+            store,
+            me,
+            transport,
+            keys,
+            certificates,
+            was_serving,
+        } = parts;
         start_maintenance(&config, &store, &mut tasks);
         let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
         let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
@@ -149,6 +161,12 @@ impl Node {
                     (transport.authorities.clone(), transport.endpoint.clone());
                 let channels = MemberChannels { members, syncing, requests, depart };
                 start_member(&mut state, &store, &quorum, *transport, channels, &mut tasks);
+                if !was_serving && let Some(wait) = catch_up::begin(&mut state) {
+                    tasks.start("the wait to catch up", |stop| async move {
+                        stop.run_until_cancelled(wait).await;
+                        stop.cancelled().await;
+                    });
+                }
                 start_hub(
                     &mut state,
                     &store,

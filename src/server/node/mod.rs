@@ -6,6 +6,7 @@
 //! process.
 
 mod assembly;
+mod catch_up;
 mod gossip_keys;
 mod members;
 mod process;
@@ -15,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rustix::process::{getegid, geteuid};
@@ -253,17 +254,15 @@ async fn serve(
         me: me.clone(),
         transport,
         certificates,
+        was_serving: has_announced.load(Ordering::Relaxed),
     };
     let mut node = Node::start(parts, tasks);
     let Node { ops, tasks, .. } = &mut node;
-    let syncing = &ops.handles().syncing;
     tasks.start("the HTTP server", |stop| http::serve(listener, socket, ops.clone(), https, stop));
-    tasks.start("the systemd notifier", |stop| {
-        process::report_status(syncing.clone(), ops.handles().waits_for.clone(), stop)
-    });
+    tasks.start("the systemd notifier", |stop| process::report_status(ops.clone(), stop));
     let addresses = process::listening(config, &me, http_address, bound);
     tasks.start("the ready line", |stop| {
-        process::announce(addresses, syncing.clone(), has_announced.clone(), stop)
+        process::announce(addresses, ops.clone(), has_announced.clone(), stop)
     });
     let mut is_signalled = false;
     let mut ended = tokio::select! {

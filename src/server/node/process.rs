@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::NodeError;
 use crate::http;
+use crate::ops::{Handles, Ops};
 use kvs_core::model::Member;
 use kvs_runtime::certificate::files::open_to_others;
 use kvs_runtime::clock::Clock;
@@ -149,16 +150,18 @@ fn notify_reloaded() {
 
 /// Sends status updates and watchdog pings to systemd until `stop`. Readiness is reported
 /// immediately so that a long initial sync doesn't hit the start timeout.
-pub(super) async fn report_status(
-    mut syncing: watch::Receiver<bool>,
-    mut waits_for: watch::Receiver<String>,
-    stop: CancellationToken,
-) {
+pub(super) async fn report_status(ops: Arc<Ops>, stop: CancellationToken) {
+    let Handles { syncing, catching_up, waits_for, .. } = ops.handles();
+    let (mut syncing, mut catching_up) = (syncing.clone(), catching_up.clone());
+    let mut waits_for = waits_for.clone();
     notify_systemd(&[NotifyState::Ready]);
     // Ping at half the timeout, as `sd_watchdog_enabled(3)` recommends.
     let alive = watchdog_enabled().map(|within| within / 2);
     loop {
         let words = match (*syncing.borrow_and_update(), waits_for.borrow_and_update().as_str()) {
+            _ if *catching_up.borrow_and_update() => {
+                "catching up with the other members".to_owned()
+            }
             (false, _) => "serving".to_owned(),
             (true, "") => "waiting for the initial sync".to_owned(),
             (true, why) => format!("waiting for the initial sync: {why}"),
@@ -169,6 +172,7 @@ pub(super) async fn report_status(
             () = stop.cancelled() => return,
             // These channels are closed on a standalone node.
             Ok(()) = syncing.changed() => {}
+            Ok(()) = catching_up.changed() => {}
             Ok(()) = waits_for.changed() => {}
             Some(()) = OptionFuture::from(alive.map(tokio::time::sleep)) => {}
         }
@@ -211,11 +215,13 @@ pub(super) fn listening(
 /// on stdout, and scripts parse it, so a restart within the process only logs it.
 pub(super) async fn announce(
     addresses: String,
-    mut syncing: watch::Receiver<bool>,
+    ops: Arc<Ops>,
     has_announced: Arc<AtomicBool>,
     stop: CancellationToken,
 ) {
-    let serves = async { syncing.wait_for(|syncing| !syncing).await.is_ok() };
+    let Handles { syncing, catching_up, .. } = ops.handles();
+    let ends = async |wait: &watch::Receiver<bool>| wait.clone().wait_for(|it| !it).await.is_ok();
+    let serves = async { ends(syncing).await && ends(catching_up).await };
     if stop.run_until_cancelled(serves).await == Some(true) {
         tracing::info!("ready {addresses}");
         if has_announced.swap(true, Ordering::Relaxed) {

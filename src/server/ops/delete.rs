@@ -29,6 +29,8 @@ impl Ops {
         if text.is_strong() {
             return Err(WriteError::StrongKey.into());
         }
+        // The text `strong` covers local keys, although it was admitted as a strong prefix.
+        self.check_serving()?;
         let mut deleted = 0;
         if let Some(tags) = tags {
             debug_assert_eq!(*text, TextPrefix::from(&prefix), "only a directory has a tag");

@@ -43,6 +43,8 @@ pub struct Handles {
     pub sync: mpsc::Sender<oneshot::Sender<Vec<SyncResult>>>,
     /// `true` until the initial sync completes. Reads and writes are rejected in the meantime.
     pub syncing: watch::Receiver<bool>,
+    /// `true` while a member that has restarted is syncing, and serves only the quorum's answers.
+    pub catching_up: watch::Receiver<bool>,
     /// The members that are in their initial sync, according to gossip.
     pub syncing_members: watch::Receiver<BTreeSet<NodeId>>,
     /// Asks the node to leave the cluster.
@@ -117,6 +119,7 @@ impl Handles {
             peers: watch::channel(BTreeMap::new()).1,
             sync: mpsc::channel(1).0,
             syncing: watch::channel(false).1,
+            catching_up: watch::channel(false).1,
             syncing_members: watch::channel(BTreeSet::new()).1,
             leave: mpsc::channel(1).0,
             retire: mpsc::channel(1).0,

@@ -199,9 +199,9 @@ impl<'a> Lists<'a> {
         read: impl FnOnce(PageSource) -> F,
     ) -> Result<Answered<Listing<T>>, Error> {
         self.caller.check_read_prefix(prefix)?;
-        self.ops.check_serving()?;
         let by =
             Consistency::Local.unless_overridden(conditions.consistency, prefix.is_strong())?;
+        self.ops.check_serving_by(by)?;
         if self.caller.site().is_some() && by != Some(Consistency::Quorum) {
             // Only a quorum list is cut down to the site's scope.
             return Err(Error::bad("a site lists its own copy; add `consistency=quorum`"));

@@ -208,8 +208,16 @@ impl Ops {
         if self.stop.is_cancelled() { Err(Error::SHUTTING_DOWN) } else { self.check_serving() }
     }
 
-    /// Fails with `syncing` unless this node has the cluster's data.
+    /// Fails with `syncing` unless this node's own copy is fit to be used.
     fn check_serving(&self) -> Result<(), Error> {
+        self.check_serving_by(None)
+    }
+
+    /// Like [`Self::check_serving`], but the quorum's answers do not have to wait for a catch-up.
+    fn check_serving_by(&self, by: Option<Consistency>) -> Result<(), Error> {
+        if by != Some(Consistency::Quorum) {
+            self.node.check_caught_up()?;
+        }
         if let Some(advice) = self.store().foreign_quorum() {
             return Err(Error::new(Code::Syncing, advice));
         }

@@ -102,8 +102,8 @@ impl Ops {
         read: &Read,
     ) -> Result<Answered<ReadOutcome>, Error> {
         caller.check(&read.key, Right::READ)?;
-        self.check_serving()?;
         let by = Consistency::Quorum.unless_overridden(read.consistency, read.key.is_strong())?;
+        self.check_serving_by(by)?;
         let answer = match check_wait(read.wait)? {
             None => self.get_now(caller, read, by).await,
             // Boxed to keep the future of an ordinary read small.

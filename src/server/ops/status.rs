@@ -408,12 +408,20 @@ fn hex(fingerprint: &[u8; 32]) -> String {
 }
 
 impl Handles {
+    pub(super) fn check_caught_up(&self) -> Result<(), Error> {
+        let detail = "this node has restarted, and is catching up with the other members; nothing \
+                      was read or written, so use another node, or try again in a few seconds";
+        if *self.catching_up.borrow() { Err(Error::fixed(Code::Syncing, detail)) } else { Ok(()) }
+    }
+
     /// Fails if this node is unfit for `duty`.
     pub(super) fn check_fitness(&self, duty: Duty) -> Result<(), Error> {
         let verdict = self.store.check_fitness(duty, *self.syncing.borrow());
         // Only its hub can tell a site that its clock is wrong.
         let of_hub = || clock_error(self).filter(|_| duty == Duty::Serve).map(Unfit::Clock);
-        let Some(unfit) = verdict.err().or_else(of_hub) else { return Ok(()) };
+        let Some(unfit) = verdict.err().or_else(of_hub) else {
+            return if duty == Duty::Serve { self.check_caught_up() } else { Ok(()) };
+        };
         let code = match unfit {
             Unfit::Storage(Obstacle::Full | Obstacle::Low { .. }) => Code::StorageFull,
             Unfit::Storage(_) | Unfit::Hanging | Unfit::Unreadable => Code::Overloaded,

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Ops;
 use super::access::Caller;
 use super::budget::Permit;
 use super::commit::{AnsweredTxn, WAITING_CONTENT_BYTES};
@@ -12,6 +11,7 @@ use super::memory::Reserved;
 use super::seen::Seen;
 use super::waiting::check_wait;
 use super::write::{Intent, WriteOptions};
+use super::{Consistency, Ops};
 use kvs_client::api::code::Code;
 use kvs_core::model::Key;
 use kvs_runtime::config::LimitsConfig;
@@ -61,6 +61,7 @@ impl Ops {
         )?;
         caller.check_txn(txn)?;
         let is_strong = txn.keys().any(Key::is_strong);
+        self.check_serving_by(is_strong.then_some(Consistency::Quorum))?;
         // A site forwards a transaction only if all of its keys are strong.
         if (is_strong && self.is_site()) || (!is_strong && caller.site().is_some()) {
             return Err(WriteError::StrongKey.into());

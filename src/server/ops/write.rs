@@ -68,7 +68,13 @@ impl Ops {
             }
         };
         caller.check_cas_enabled(is_conditional)?;
-        self.check_serving()
+        let is_strong = match intent {
+            Intent::Write(key, _) | Intent::Patch(key, _) | Intent::Swap(key) => key.is_strong(),
+            Intent::DeleteRange(prefix) => prefix.is_strong(),
+            // Its keys are in the body, so `check_txn` has to check again.
+            Intent::Txn => true,
+        };
+        self.check_serving_by(is_strong.then_some(Consistency::Quorum))
     }
 
     /// Changes one key, and returns once that is durable: on this node or, for a strong key, on a

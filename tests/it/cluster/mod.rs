@@ -11,6 +11,7 @@ mod life;
 mod on_site;
 mod push;
 mod releases;
+mod restarts;
 mod revocations;
 mod sessions;
 mod shutdown;

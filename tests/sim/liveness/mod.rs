@@ -16,6 +16,7 @@
 mod catch_up;
 mod checks;
 mod faults;
+mod restarts;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -130,8 +130,8 @@ codes! {
     FeatureDisabled = "feature_disabled", 501, None, "Feature disabled",
         "The feature is disabled on this node. `detail` says how to enable it.";
     Syncing = "syncing", 503, Some(1), "Syncing",
-        "The initial sync is not complete, the node's clock disagrees with most of its peers, or \
-         a site's scope shrank while the request was waiting.";
+        "The initial sync is not complete, the node is catching up after a restart, its clock \
+         disagrees with most of its peers, or a site's scope shrank while the request was waiting.";
     StorageFull = "storage_full", 503, Some(5), "Storage full",
         "The disk is full, or the register of a strong key is.";
     ReadOnly = "read_only", 503, None, "Read only",

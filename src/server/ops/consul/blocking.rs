@@ -79,7 +79,7 @@ pub(super) async fn hold<T: QueryItem, F: Future<Output = Result<Indexed<T>, Err
     options: ReadOptions,
     read: impl Fn() -> F,
 ) -> Result<Indexed<T>, Error> {
-    ops.check_serving()?;
+    ops.check_serving_by(Some(consistency))?;
     if options.index == 0 {
         return read().await;
     }

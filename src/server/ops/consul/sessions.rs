@@ -185,7 +185,7 @@ impl<'a> ConsulSessions<'a> {
     pub(crate) fn admit(self, caller: &Caller) -> Result<(), Error> {
         caller.check_some_strong_swap()?;
         caller.check_cas_enabled(true)?;
-        self.ops.check_serving()
+        self.ops.check_serving_by(Some(Consistency::Quorum))
     }
 
     pub(crate) async fn create(

@@ -20,7 +20,7 @@ use crate::ops::access::{Caller, Right};
 use crate::ops::detached::run_to_completion;
 use crate::ops::error::Error;
 use crate::ops::memory::{self, CONTENT_FACTOR, Reserved};
-use crate::ops::{BodyPermit, Intent, Ops, WriteOptions};
+use crate::ops::{BodyPermit, Consistency, Intent, Ops, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, shown};
 use kvs_store::{Change, Entry, Lifetime, Operation, OperationResult, Txn, Write};
@@ -124,7 +124,8 @@ impl Consul<'_> {
         verbs: Vec<Verb>,
         body: BodyPermit,
     ) -> Result<VerbResults, Error> {
-        self.ops.check_serving()?;
+        let by = verbs.first().and_then(|verb| Consistency::of_writes(verb.key()));
+        self.ops.check_serving_by(by)?;
         verbs.iter().try_for_each(|verb| self.admit(caller, verb))?;
         if let Some(strong) = verbs.iter().map(Verb::key).find(|key| key.is_strong())
             && !verbs.iter().map(Verb::key).all(|key| {
