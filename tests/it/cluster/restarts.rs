@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
+use serde_json::json;
+
 use crate::support::command::{Ended, kvs, on};
 use crate::support::node::Surroundings;
 use crate::support::relay::free_port;
@@ -73,6 +75,15 @@ async fn a_single_writer_loses_no_increment() {
     for at in [0, 0, 1, 0, 2].into_iter().cycle().take(scale()) {
         count_on(3).await;
         cluster.nodes[at].stop().await;
+        // The member has to fetch these before it gets to the counter.
+        let puts = Vec::from_iter(
+            (0..2000).map(|n| json!({"put": {"key": format!("bulk/{n}"), "data": 1}})),
+        );
+        cluster.nodes[(at + 1) % 3]
+            .client
+            .post_json("/txn", &json!({"success": puts}))
+            .await
+            .expect(200);
         count_on(10).await;
         cluster.replace(at, Node::restart).await;
     }
