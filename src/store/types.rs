@@ -432,6 +432,8 @@ pub struct Applied {
     pub postponed: (Vec<(Key, Record)>, Vec<HeaderOnly>),
     /// Keys that stay empty because this node had already discarded the peer's record.
     pub absent: Vec<Key>,
+    /// Keys for which a session has brought an older record than this node has.
+    pub newer: Vec<Key>,
     /// Changes that were skipped because disk space is low.
     pub refused: u64,
 }
@@ -445,13 +447,14 @@ impl Applied {
 
     /// Adds the result of merging what was postponed.
     pub(super) fn extend(&mut self, next: Self) {
-        let Self { replaced, kept, lacking, let_go, postponed, absent, refused } = next;
+        let Self { replaced, kept, lacking, let_go, postponed, absent, newer, refused } = next;
         self.replaced += replaced;
         self.kept += kept;
         self.lacking.extend(lacking);
         self.let_go += let_go;
         self.postponed = postponed;
         self.absent.extend(absent);
+        self.newer.extend(newer);
         self.refused += refused;
     }
 

@@ -242,6 +242,7 @@ impl Pull<'_> {
         }
         // Push these last so that they run first and don't accumulate.
         self.initiator.tell_absent(&applied.absent);
+        self.initiator.tell_newer(&applied.newer);
         Ok(())
     }
 

@@ -50,7 +50,9 @@ enum MergeOutcome {
     Taken,
     /// A session has to bring the peer's record. It came without its value, or its site is at the cap.
     Lacking,
-    /// Nothing changed.
+    /// Nothing changed, and the peer needs this node's record.
+    Newer,
+    /// Nothing changed otherwise.
     Kept,
     /// The key has no record now, and had no live value before.
     Empty,
@@ -148,7 +150,8 @@ pub(crate) fn merge(
             (Via::Push { .. }, Some((dot, _))) if !batch.has_room_for(dot) => MergeOutcome::Lacking,
             _ => merge_key(batch, &key, sent, via, is_low)?,
         };
-        let is_merged = matches!(outcome, MergeOutcome::Taken | MergeOutcome::Kept);
+        let is_merged =
+            matches!(outcome, MergeOutcome::Taken | MergeOutcome::Newer | MergeOutcome::Kept);
         // A write that counted as seen without being merged would look deleted to the peers.
         if is_merged && let Some((dot, timestamp)) = write {
             batch.totals().raise(timestamp);
@@ -163,10 +166,13 @@ pub(crate) fn merge(
         if ends_empty && write.is_some() {
             applied.absent.push(key.clone());
         }
+        if outcome == MergeOutcome::Newer && is_session && write.is_some() {
+            applied.newer.push(key.clone());
+        }
         match outcome {
             MergeOutcome::Taken => applied.replaced += 1,
             MergeOutcome::Refused => applied.refused += 1,
-            MergeOutcome::Kept => applied.kept += 1,
+            MergeOutcome::Newer | MergeOutcome::Kept => applied.kept += 1,
             MergeOutcome::Removed => applied.let_go += 1,
             MergeOutcome::Lacking => applied.lacking.push(key),
             MergeOutcome::Empty => {}
@@ -217,7 +223,7 @@ fn merge_key(
         return Ok(take(batch, key, current.as_deref(), sent, via));
     }
     if ours.is_some() {
-        return Ok(MergeOutcome::Kept);
+        return Ok(MergeOutcome::Newer);
     }
     let Some(current) = current else { return Ok(MergeOutcome::Empty) };
     if let Via::Session { limits, .. } = via

@@ -304,12 +304,15 @@ impl Session<'_> {
             let step = initiator.poll(&self.initiator.store.sessions(), self.initiator.summary());
             let mut request = match step {
                 Ok(Step::Apply(records)) => {
-                    initiator.tell_absent(&ours.merge(records, Vec::new()).await.absent);
+                    let applied = ours.merge(records, Vec::new()).await;
+                    initiator.tell_absent(&applied.absent);
+                    initiator.tell_newer(&applied.newer);
                     continue;
                 }
                 Ok(Step::ApplyHeaders(headers)) => {
                     let applied = ours.merge(Vec::new(), headers).await;
                     initiator.tell_absent(&applied.absent);
+                    initiator.tell_newer(&applied.newer);
                     continue;
                 }
                 Ok(Step::Done(_)) => {

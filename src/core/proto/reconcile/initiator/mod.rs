@@ -50,8 +50,9 @@ enum Phase {
 /// same store to every call, and expect these calls to block on it.
 ///
 /// Pass each response to [`Self::handle`]. After a merge, pass the keys that ended up absent to
-/// [`Self::tell_absent`]. Only the headers of large values are sent, and each side has to fetch the
-/// values that it lacks before the session counts as complete.
+/// [`Self::tell_absent`], and those with a newer local record to [`Self::tell_newer`]. Only the
+/// headers of large values are sent, and each side has to fetch the values that it lacks before the
+/// session counts as complete.
 ///
 /// Drop the initiator after [`Step::Done`] or any error. Timeouts are the caller's responsibility.
 #[derive(Debug)]
@@ -78,6 +79,8 @@ pub struct Initiator {
     /// Withheld writes that the responder turned out to have, possibly in another version. These
     /// are sent after all.
     twins: BTreeSet<Dot>,
+    /// Keys whose record at the responder is out of date, until the local one has been sent.
+    owed: BTreeSet<Key>,
 }
 
 impl Initiator {
@@ -101,6 +104,7 @@ impl Initiator {
             paused: None,
             doubted: BTreeSet::new(),
             twins: BTreeSet::new(),
+            owed: BTreeSet::new(),
             seen,
         }
     }
@@ -392,6 +396,12 @@ impl Initiator {
         for keys in keys.chunks(self.limits.ids_max) {
             self.tasks.push(SessionTask::Send { keys: keys.to_vec(), theirs: BTreeSet::new() });
         }
+    }
+
+    /// Makes sure that the responder hears of these keys, for which it has sent an older record than
+    /// the local one. A listing would miss a tombstone that is dropped before its turn comes.
+    pub fn tell_newer(&mut self, keys: &[Key]) {
+        self.owed.extend(keys.iter().cloned());
     }
 
     /// Checks the invariants in debug builds, including the simulator.

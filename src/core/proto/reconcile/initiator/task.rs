@@ -124,7 +124,7 @@ impl Initiator {
 
     /// Builds a request from the topmost tasks, or returns `None` if no work remains.
     pub(super) fn next_request<R: Replica>(&mut self, replica: &R) -> Fallible<Option<Request>, R> {
-        while let Some(task) = self.tasks.pop() {
+        while let Some(task) = self.tasks.pop().or_else(|| self.send_owed()) {
             match task {
                 // A paused responder only accepts tombstones for values that it has.
                 SessionTask::Offer(_) if self.paused.is_some() => {}
@@ -161,6 +161,11 @@ impl Initiator {
             }
         }
         Ok(None)
+    }
+
+    fn send_owed(&mut self) -> Option<SessionTask> {
+        let keys: Vec<_> = std::mem::take(&mut self.owed).into_iter().collect();
+        (!keys.is_empty()).then(|| SessionTask::Send { keys, theirs: BTreeSet::new() })
     }
 
     /// Returns the next request early if it only fetches records. It covers different keys, so it
@@ -234,6 +239,7 @@ impl Initiator {
             && bytes <= self.limits.records_bytes_max
             && let Some(key) = keys.pop()
         {
+            self.owed.remove(&key);
             let (header, body) = if let Some(header) =
                 replica.header_only(&key, header_only_min).map_err(SessionError::Store)?
             {

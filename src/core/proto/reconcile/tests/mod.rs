@@ -471,6 +471,34 @@ proptest! {
 }
 
 #[test]
+fn the_responder_hears_of_a_newer_record_that_is_dropped_during_the_session() {
+    // With more records than the responder, the initiator fetches first and lists its own later.
+    let records = |last, timestamp| (0..last).map(move |n| (key(n), record(n, timestamp, 1)));
+    let mut mine = Map::new(records(4, 2).collect(), 2);
+    let mut theirs = Map::new(records(1, 1).collect(), 2);
+    let (mut initiator, mut offered) = (initiator_with(TINY), Vec::new());
+    loop {
+        match initiator.poll(&mine, mine.summary()).unwrap() {
+            Step::Send(request) => {
+                if let Request::Offer(headers) = &request {
+                    offered.extend(headers.clone());
+                }
+                let reply = responder(&theirs).respond(request, &theirs).unwrap();
+                initiator.handle(&mine, carry_out(&mut theirs, reply)).unwrap();
+            }
+            Step::Apply(_) | Step::ApplyHeaders(_) => {
+                initiator.tell_newer(&[key(0)]);
+                mine.records.remove(&key(0));
+                mine.rebuild();
+            }
+            Step::Done(_) => break,
+        }
+        theirs.lacking.clear();
+    }
+    assert!(offered.contains(&(key(0), None)), "{offered:?}");
+}
+
+#[test]
 fn a_constantly_changing_record_is_delivered() {
     let mut a = Map::new((0..40).map(|n| (key(n), record(n, 1, 1))).collect(), 1);
     let mut b = Map::new(BTreeMap::from([(key(100), record(100, 1, 1))]), 1);
