@@ -69,6 +69,19 @@ struct Point {
     value: Option<Value>,
 }
 
+impl Point {
+    /// Gives this timestamp to a value that was written in doubt, if it can have it.
+    fn learn(&mut self, timestamp: u64) {
+        if let Some(value) = &mut self.value
+            && value.timestamp.is_none()
+            && timestamp > self.latest
+        {
+            value.timestamp = Some(timestamp);
+            self.latest = timestamp;
+        }
+    }
+}
+
 /// How a call relates to the others.
 struct Relations {
     /// The answered calls that ended before it began.
@@ -195,12 +208,8 @@ impl Call {
 
     /// Returns the point after this call has changed nothing and seen `seen`, if that is possible.
     fn observe(&self, mut point: Point, seen: Option<(u64, i64)>) -> Option<Point> {
-        if let (Some(value), Some((timestamp, _))) = (&mut point.value, seen)
-            && value.timestamp.is_none()
-            && timestamp > point.latest
-        {
-            value.timestamp = Some(timestamp);
-            point.latest = timestamp;
+        if let Some((timestamp, _)) = seen {
+            point.learn(timestamp);
         }
         let shown = point.value.map(|value| (value.timestamp, value.number));
         let is_seen = shown == seen.map(|(timestamp, number)| (Some(timestamp), number));
@@ -210,6 +219,12 @@ impl Call {
     /// Returns the point after this call has written, if that is possible. `result` is what any try
     /// of its request was told.
     fn write(&self, mut point: Point, result: Option<(u64, Option<i64>)>) -> Option<Point> {
+        // A client can know the version of a write that only counts as in doubt because of a recovery.
+        if let Operation::Swap(Some(expected), _) | Operation::Delete(Some(expected)) =
+            self.operation
+        {
+            point.learn(expected);
+        }
         let number = self.effect(point.value)?;
         if let Some((timestamp, told)) = result {
             if timestamp <= point.latest || told != number {

@@ -27,6 +27,13 @@ fn a_write_in_doubt_may_surface_after_a_read_but_not_after_a_write() {
 }
 
 #[test]
+fn a_swap_may_expect_the_version_of_a_write_in_doubt() {
+    let swap = (Swap(Some(5), 2), Wrote(9, Some(2)));
+    assert!(is_linearizable(&in_turn(&[(Put(1), InDoubt), swap])));
+    assert!(!is_linearizable(&in_turn(&[(Put(0), Wrote(6, Some(0))), (Put(1), InDoubt), swap])));
+}
+
+#[test]
 fn the_classic_faults_are_found() {
     let first = (Put(1), Wrote(5, Some(1)));
     let faults = [
