@@ -92,7 +92,8 @@ impl Fault {
             18 => Self::Blocked,
             19 | 20 => Self::Far(delay),
             21 => Self::UnreadableDisk,
-            22..25 => Self::SlowSync(Duration::from_millis(rng.random_range(600..1_200))),
+            // A write needs four syncs, and may have to wait for a fifth that is under way.
+            22..25 => Self::SlowSync(Duration::from_millis(rng.random_range(600..1_000))),
             _ => Self::NarrowLink { kbit: *pick(rng, &[16, 128]) },
         }
     }
