@@ -185,7 +185,12 @@ impl GivenValue {
         let own = self.own_type();
         // The type is only a default, so it is not worth asking the voters.
         let query = if key.is_strong() { "?consistency=local" } else { "" };
-        let why = match stored_type(client, &(key_path("kv", key) + query)).await {
+        let mut stored = stored_type(client, &(key_path("kv", key) + query)).await;
+        // A member that is catching up has no copy to offer, but takes strong writes.
+        if key.is_strong() && stored.as_ref().is_err_and(|error| error.code() == "syncing") {
+            stored = stored_type(client, &key_path("kv", key)).await;
+        }
+        let why = match stored {
             Ok(Some(current)) if self.can_keep(&current) => {
                 return Ok((with_charset(current, &self.bytes), None));
             }

@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::ops::Handles;
 use kvs_core::model::Member;
-use kvs_core::model::member::{PeerStatus, Reach};
+use kvs_core::model::member::{MemberState, PeerStatus, Reach};
 
 /// A member that cannot be reached is worth this share of `sync.catch_up_wait`.
 const UNREACHED_DIVISOR: u32 = 10;
@@ -53,7 +53,12 @@ fn outcome(others: &[Progress], waited: Duration, limit: Duration) -> Option<Out
 }
 
 /// `settled_after` is the uptime from which the member cannot have been catching up itself.
-fn progress(member: &Member, status: &PeerStatus, settled_after: Duration) -> Progress {
+fn progress(
+    member: &Member,
+    state: MemberState,
+    status: &PeerStatus,
+    settled_after: Duration,
+) -> Progress {
     let summary = status.summary.map(|held| held.summary);
     let is_settled =
         summary.is_some_and(|it| !it.syncing && it.now.since(member.started_at) >= settled_after);
@@ -61,6 +66,8 @@ fn progress(member: &Member, status: &PeerStatus, settled_after: Duration) -> Pr
         Some(_) if is_settled => Progress::Synced,
         Some(_) => Progress::SyncedWithStarting,
         None if status.reach == Reach::Reached => Progress::Syncing,
+        // On a slow link, gossip arrives seconds before a connection is ready.
+        None if status.reach == Reach::Untried && state.is_up() => Progress::Syncing,
         None => Progress::Unreached,
     }
 }
@@ -72,10 +79,10 @@ pub(super) fn begin(node: &mut Handles) -> Option<impl Future<Output = ()> + use
     let others = move |waited| {
         // A name counts, not an id, because a member that has lost its disk returns with a new id.
         let mut by_name = BTreeMap::new();
-        for (member, _) in members.borrow().iter().filter(|(member, _)| member.name != name) {
+        for (member, state) in members.borrow().iter().filter(|(member, _)| member.name != name) {
             let status = peers.borrow().get(&member.id).cloned().unwrap_or_default();
             let best = by_name.entry(member.name.clone()).or_insert(Progress::Unreached);
-            *best = progress(member, &status, limit + waited).max(*best);
+            *best = progress(member, *state, &status, limit + waited).max(*best);
         }
         by_name.into_values().collect::<Vec<_>>()
     };

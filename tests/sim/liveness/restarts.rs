@@ -74,6 +74,19 @@ fn a_restarted_member_serves_once_it_has_the_writes_of_every_member() {
 }
 
 #[test]
+fn a_restarted_member_waits_for_distant_members() {
+    with_cluster(async |run| {
+        run.stop(0).await;
+        run.demand(2, "PUT", KEY, "new").await;
+        for way in run.world.ways(|a, b| a == 0 || b == 0) {
+            run.world.network().set_delay(way, 6 * SECOND / 10);
+        }
+        run.start_now(0);
+        assert_eq!(run.first_answer(0).await.0, "new");
+    });
+}
+
+#[test]
 fn a_restarted_member_without_a_network_serves_its_copy_after_three_seconds() {
     with_cluster(async |run| {
         run.stop(0).await;
