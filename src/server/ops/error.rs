@@ -48,6 +48,8 @@ pub(crate) enum Extra {
     OutOfMemory,
     MissingScope(String),
     RetryIn(Duration),
+    /// Retrying does not help on any node, although it usually does for this code.
+    Lasting,
     /// The cause of an internal error. It is for the log and must never reach the client.
     Cause(String),
 }
@@ -201,6 +203,7 @@ impl Error {
             Extra::RetryIn(wait) => {
                 Some(min.max(wait.as_secs() + u64::from(wait.subsec_nanos() > 0)))
             }
+            Extra::Lasting => None,
             _ => Some(min),
         }
     }
@@ -254,9 +257,10 @@ impl From<WriteError> for Error {
                 };
                 let detail = format!(
                     "the strong keys that share this key's register would exceed 2 MiB, and nothing \
-                     was written; keep large values outside `strong/` ({largest})"
+                     was written; keep large values outside `strong/`, and split a group that has \
+                     thousands of keys ({largest})"
                 );
-                Self::new(Code::StorageFull, detail)
+                Self::new(Code::StorageFull, detail).with(Extra::Lasting)
             }
             WriteError::UuidForgotten(fresh) => Self::new(Code::OutcomeUnknown, UUID_FORGOTTEN)
                 .with(fresh.map_or(Extra::None, Extra::FreshUuid)),

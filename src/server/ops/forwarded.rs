@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::access::{Caller, ClientConnection};
 use super::budget::{Permit, Shares};
-use super::error::Error;
+use super::error::{Error, Extra};
 use super::{Ops, memory};
 use kvs_client::api::code::Code;
 use kvs_core::model::patch::{Patch, PatchOperation};
@@ -148,7 +148,9 @@ impl Ops {
     pub(super) fn check_quota(&self, caller: &Caller, sizes: &[(&Key, u64)]) -> Result<(), Error> {
         let Some(site) = caller.site() else { return Ok(()) };
         let over = self.store().over_quota(site, sizes)?;
-        over.map_or(Ok(()), |why| Err(Error::new(Code::StorageFull, why.to_string())))
+        over.map_or(Ok(()), |why| {
+            Err(Error::new(Code::StorageFull, why.to_string()).with(Extra::Lasting))
+        })
     }
 
     /// Reserves room for a site's strong writes until they are done. Deletes and touches always pass.
@@ -188,7 +190,7 @@ impl Ops {
             return Ok(None);
         }
         if bytes > STRONG_BYTES_MAX {
-            return Err(STRONG_FULL);
+            return Err(STRONG_FULL.with(Extra::Lasting));
         }
         let writing = self.site_limits.writing.of(forwarded.site.id);
         // Reserving before counting lets concurrent writes see each other.
@@ -205,6 +207,9 @@ impl Ops {
                 if *stored > room { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
             stored = self.store().fold(part, false, stored, count).await?;
+        }
+        if stored + bytes > STRONG_BYTES_MAX {
+            return Err(STRONG_FULL.with(Extra::Lasting));
         }
         if stored > room { Err(STRONG_FULL) } else { Ok(Some(permit)) }
     }

@@ -122,7 +122,8 @@ async fn the_keys_of_a_group_change_together_and_share_their_room() {
     for n in 0..3 {
         fill(n).await.expect(201);
     }
-    assert!(fill(3).await.refused(503, "storage_full").text().contains("strong/@job/large0"));
+    let full = fill(3).await.refused(503, "storage_full");
+    assert!(full.text().contains("strong/@job/large0") && full.header("retry-after").is_none());
 }
 
 #[tokio::test]

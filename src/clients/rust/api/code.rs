@@ -133,7 +133,8 @@ codes! {
         "The initial sync is not complete, the node is catching up after a restart, its clock \
          disagrees with most of its peers, or a site's scope shrank while the request was waiting.";
     StorageFull = "storage_full", 503, Some(5), "Storage full",
-        "The disk is full, or the register of a strong key is.";
+        "The disk is full, or the register of a strong key is. In the latter case retrying does not \
+         help, and the response has no `Retry-After`.";
     ReadOnly = "read_only", 503, None, "Read only",
         "The node is in `read_only` mode.";
     ShuttingDown = "shutting_down", 503, Some(1), "Shutting down",
