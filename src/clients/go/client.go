@@ -9,8 +9,20 @@ package kvs
 
 import (
 	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"math/rand"
 	"net/url"
 	"time"
+)
+
+const (
+	// An update's function that takes longer loses its turn. It may be waiting for another update,
+	// and Go has no way to tell.
+	changeMax              = time.Second
+	backoffMin, backoffMax = 10 * time.Millisecond, 500 * time.Millisecond
 )
 
 // Client uses the first working node in its list. Goroutines can share it.
@@ -20,6 +32,7 @@ import (
 type Client struct {
 	nodes *nodes
 	seen  seenWrites
+	turns *turns
 }
 
 // Get reads the value of key into the variable that you point to, or fails with "key_not_found".
@@ -87,29 +100,96 @@ func (c *Client) CAS(
 // Update replaces the value with change(value), and returns the new value. An existing key keeps its
 // expiry. A missing key begins as T's zero value, and expires after ttl unless that is 0.
 //
-// change runs again if another client writes first, but only one result is stored. Update fails if
-// decoding the value into T would drop or rename a field, or round a number. Use json.RawMessage to
-// accept any JSON.
+// This client's updates of one key take turns. change runs again if another client writes first, but
+// only one result is stored. Update fails if decoding the value into T would drop or rename a field,
+// or round a number. Use json.RawMessage to accept any JSON.
 func Update[T any](
 	ctx context.Context, c *Client, key string, ttl time.Duration, change func(T) T,
 ) (T, error) {
-	for {
+	began := time.Now()
+	deadline := began.Add(shorter(longer(c.nodes.retryFor, c.nodes.timeout), forever))
+	leave, err := c.turns.take(ctx, key, deadline)
+	if err != nil {
+		return *new(T), err
+	}
+	defer func() { leave() }()
+	// The wait for the turn counts towards the time of the first request.
+	retryFor := longer(c.nodes.retryFor-time.Since(began), 1)
+	for backoff := backoffMin; ; backoff, retryFor = shorter(2*backoff, backoffMax), 0 {
 		var value T
 		lifetime := duration(ttl)
-		old, err := c.read(ctx, key)
+		old, err := c.readWithin(ctx, key, retryFor)
 		if err == nil {
 			lifetime, err = "keep", old.decodeExactly(&value)
 		}
 		if ignoring("key_not_found", err) != nil {
 			return value, err
 		}
+		changing := time.AfterFunc(changeMax, leave)
 		value = change(value)
+		hasTurn := changing.Stop()
 		content, err := encode(value, old)
 		if err == nil {
 			_, err = c.swap(ctx, key, old.Version, content.fields(lifetime), "?queue=true")
 		}
 		if Code(err) != "precondition_failed" {
 			return value, err
+		}
+		if !hasTurn {
+			// The deadline ends a function that keeps updating its own key.
+			if leave, err = c.turns.take(ctx, key, deadline); err != nil {
+				return value, err
+			}
+		}
+		// For a local key, the node has held back its answer until it was this client's turn.
+		if isStrong(key) {
+			// Before Go 1.20, every process gets the same numbers from the global source.
+			jitter := rand.New(rand.NewSource(time.Now().UnixNano()))
+			sleep(ctx, time.Duration(jitter.Int63n(int64(backoff))))
+		}
+	}
+}
+
+// Increment adds by to a JSON integer, and returns the sum. An existing key keeps its expiry. A
+// missing key counts from zero, and expires after ttl unless that is 0.
+func (c *Client) Increment(
+	ctx context.Context, key string, by int64, ttl time.Duration,
+) (int64, error) {
+	var sum int64
+	data, err := c.Patch(ctx, key, []object{{"op": "increment", "path": "", "by": by}}, ttl)
+	if err == nil && json.Unmarshal(data, &sum) != nil {
+		detail := "the increment has counted, but the sum was lost or exceeds 64 bits"
+		err = &Error{Code: "outcome_unknown", Detail: detail}
+	}
+	return sum, err
+}
+
+// Patch edits a JSON value. The patch is any value whose JSON is an object of fields to set (null
+// removes a field), or an array of JSON Patch operations. An existing key keeps its expiry. A missing
+// key starts as an empty object, and expires after ttl unless that is 0.
+//
+// Patch returns the new value, or nil if it exceeds 64 KiB or the first response was lost.
+func (c *Client) Patch(
+	ctx context.Context, key string, patch any, ttl time.Duration,
+) (json.RawMessage, error) {
+	content, err := asPatch(patch)
+	if err != nil {
+		return nil, err
+	}
+	// A node would apply a TTL to an existing key too, so only a creating request has one.
+	for exists := true; ; exists = !exists {
+		r := c.request("PATCH", "kv", key, conditional)
+		if r.body = content; !exists {
+			r.condition, r.path = "If-None-Match", r.path+"?ttl="+duration(ttl)
+		} else if ttl != 0 {
+			r.condition = "If-Match"
+		}
+		var written envelope
+		got, err := c.nodes.send(ctx, r, &written)
+		c.seen.remember(got.seen, key)
+		isTest := ttl == 0 || exists == (details(err).current.UUID != "")
+		if Code(err) != "precondition_failed" || isTest {
+			return written.Data, err
 		}
 	}
 }
@@ -137,21 +217,45 @@ func (c *Client) History(ctx context.Context, key string) (all []Revision, err e
 // List returns the keys under prefix with the bytes of their values. The result is not a snapshot:
 // keys can change while they are being listed.
 func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, error) {
+	items, err := c.ListWith(ctx, prefix, ListOptions{})
+	if err != nil {
+		return nil, err
+	}
+	all := make(map[string][]byte, len(items))
+	for _, item := range items {
+		all[item.Key] = item.Value
+	}
+	return all, nil
+}
+
+// ListWith is like List, but returns the keys in order, each with its version and its expiry.
+func (c *Client) ListWith(ctx context.Context, prefix string, options ListOptions) ([]Item, error) {
+	if options.Limit < 0 {
+		return nil, errors.New("the limit cannot be negative")
+	}
 	r := request{method: "GET", isStrong: isStrong(prefix + "/"), seen: c.seen.under(prefix)}
-	all := map[string][]byte{}
-	for after := ""; ; {
+	path := "/scan/" + quote(prefix) + "?values=true"
+	if options.Quorum {
+		path += "&consistency=quorum"
+	}
+	var all []Item
+	for after, limit := "", or(options.Limit, math.MaxInt); ; {
 		var page struct {
 			Items []envelope
 			Next  string
 		}
-		r.path = "/scan/" + quote(prefix) + "?values=true&limit=1000&after=" + url.QueryEscape(after)
+		size := limit - len(all)
+		if size > 1000 {
+			size = 1000
+		}
+		r.path = fmt.Sprintf("%s&limit=%d&after=%s", path, size, url.QueryEscape(after))
 		if _, err := c.nodes.send(ctx, r, &page); err != nil {
 			return nil, err
 		}
 		for _, item := range page.Items {
-			all[item.Key] = item.bytes()
+			all = append(all, Item{item.Key, item.bytes(), Entry{item.Version, item.ExpiresAt}})
 		}
-		if after = page.Next; after == "" {
+		if after = page.Next; after == "" || len(all) >= limit {
 			return all, nil
 		}
 	}
@@ -169,9 +273,15 @@ func (c *Client) request(method, route, key string, kind kind) request {
 	return request{method: method, path: path, kind: kind, isStrong: isStrong(key), seen: c.seen.of(key)}
 }
 
-func (c *Client) read(ctx context.Context, key string) (found envelope, err error) {
+func (c *Client) read(ctx context.Context, key string) (envelope, error) {
+	return c.readWithin(ctx, key, 0)
+}
+
+func (c *Client) readWithin(
+	ctx context.Context, key string, retryFor time.Duration,
+) (found envelope, err error) {
 	r := c.request("GET", "kv", key, read)
-	r.path += "?format=envelope"
+	r.path, r.retryFor = r.path+"?format=envelope", retryFor
 	_, err = c.nodes.send(ctx, r, &found)
 	return found, err
 }

@@ -6,6 +6,7 @@ import "errors"
 //
 //   - "unavailable": no node has answered, and nothing was written.
 //   - "outcome_unknown": a write may have taken effect.
+//   - "update_timeout": earlier updates of the key have taken too long, and nothing was written.
 //   - "lock_timeout": a lock could not be taken in time.
 //   - "lock_lost": a lock was taken away, or could not be renewed in time.
 type Error struct {

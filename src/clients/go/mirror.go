@@ -26,8 +26,13 @@ func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirro
 	m := &Mirror{changes: map[string]*envelope{}}
 	begun := make(chan error, 1)
 	var once sync.Once
-	m.stream = &stream{client: c, prefix: prefix, isMirror: true, onChange: m.gather}
-	m.stream.onReady = func() {
+	m.stream = &stream{client: c, prefix: prefix, isMirror: true}
+	m.stream.onEvent = func(name string, data envelope) {
+		if name != "ready" {
+			m.gather(name, data)
+			return
+		}
+		m.stream.hasStarted = true
 		defer func() {
 			// The next change may be the correction.
 			if problem := recover(); problem != nil {
@@ -92,7 +97,7 @@ func (m *Mirror) gather(name string, data envelope) {
 		m.changes, m.isReset = map[string]*envelope{}, true
 	case "put":
 		m.changes[data.Key] = &data
-	default:
+	case "delete", "expire":
 		m.changes[data.Key] = nil
 	}
 }

@@ -54,9 +54,12 @@ func New(urls, token, ca string, options ...Option) (*Client, error) {
 		if !strings.HasPrefix(one, "http://") && !strings.HasPrefix(one, "https://") {
 			return nil, fmt.Errorf("each URL must start with http:// or https://: %s", urls)
 		}
+		if strings.ContainsAny(one, "?#@") {
+			return nil, errors.New("a node's URL cannot have a user name, a query or a fragment")
+		}
 		n.endpoints = append(n.endpoints, endpoint{one, connections, &n.token})
 	}
-	c := &Client{nodes: n}
+	c := &Client{nodes: n, turns: &turns{queues: map[string]*queue{}}}
 	// The probes end with their client, which therefore needs no Close.
 	lifetime, end := context.WithCancel(context.Background())
 	n.lifetime = lifetime

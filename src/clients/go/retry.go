@@ -28,6 +28,7 @@ type request struct {
 	kind              kind
 	isStrong          bool
 	body              body
+	condition         string        // the name of a header that says "*"
 	seen              seenTokens    // the writes that the node must have
 	timeout, retryFor time.Duration // 0 for the client's settings
 }
@@ -52,7 +53,7 @@ type reply struct {
 // an earlier attempt has stored the write.
 func (n *nodes) send(ctx context.Context, r request, into any) (reply, error) {
 	if ctx.Err() != nil {
-		return reply{}, &Error{Code: "unavailable", Detail: ctx.Err().Error(), cause: ctx.Err()}
+		return reply{}, interrupted(ctx)
 	}
 	began, node := time.Now(), n.current(r.isStrong)
 	var uuid, seen string
@@ -124,11 +125,19 @@ func (n *nodes) attempt(
 		// If this name were capitalized, net/http would repeat a write by itself, without Kvs-Retry.
 		"idempotency-key": uuid,
 	}
+	if r.condition != "" {
+		headers[r.condition] = "*"
+	}
 	if inDoubt {
 		headers["Kvs-Retry"] = "true"
 	}
 	m := message{r.method, r.path, headers, r.body.data, timeout + uploadTime}
 	return n.endpoints[node].fetch(ctx, m, into)
+}
+
+// interrupted is the error of a call whose context has ended before it sent anything.
+func interrupted(ctx context.Context) error {
+	return &Error{Code: "unavailable", Detail: ctx.Err().Error(), cause: ctx.Err()}
 }
 
 // hasEnded also looks at the deadline, which a dial can notice before the context does.

@@ -144,6 +144,8 @@ func (e endpoint) rejection(response *http.Response, body []byte) *Error {
 	if json.Unmarshal(body, &problem) != nil || problem.Code == "" {
 		return e.fromProxy(status)
 	}
+	// Unlike a full disk, a full register is full on every node.
+	isFinal := problem.Code == "storage_full" && response.Header.Get("Retry-After") == ""
 	return &Error{
 		Code:      problem.Code,
 		Detail:    problem.Detail,
@@ -151,7 +153,7 @@ func (e endpoint) rejection(response *http.Response, body []byte) *Error {
 		freshUUID: problem.FreshUUID,
 		seen:      response.Header.Get("Kvs-Seen"),
 		status:    status,
-		temporary: status == 408 || status == 429 || (502 <= status && status <= 504),
+		temporary: status == 408 || status == 429 || (502 <= status && status <= 504 && !isFinal),
 		inDoubt:   (status == 500 || status == 502 || status == 504) && problem.Code != "not_seen_yet",
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/base64"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"strings"
 	"time"
@@ -19,6 +20,22 @@ type Version struct {
 type Entry struct {
 	Version   Version
 	ExpiresAt time.Time // zero if the value never expires
+}
+
+// Item is a key that ListWith has found.
+type Item struct {
+	Key   string
+	Value []byte
+	Entry
+}
+
+// ListOptions are the options of ListWith.
+type ListOptions struct {
+	// Limit is the most keys to return, or 0 for all.
+	Limit int
+	// Quorum asks the voters instead of the node's own copy, so that the result includes every
+	// acknowledged write. The prefix must be under strong/.
+	Quorum bool
 }
 
 // Revision is one write in a key's history.
@@ -167,6 +184,19 @@ func encode(value any, old envelope) (body, error) {
 func asJSON(value any) (body, error) {
 	data, err := json.Marshal(value)
 	return body{data, "application/json"}, err
+}
+
+func asPatch(patch any) (body, error) {
+	data, err := json.Marshal(patch)
+	switch {
+	case err != nil:
+		return body{}, err
+	case data[0] == '{':
+		return body{data, "application/merge-patch+json"}, nil
+	case data[0] == '[':
+		return body{data, "application/json-patch+json"}, nil
+	}
+	return body{}, errors.New("a patch is an object or an array; wrap JSON text in json.RawMessage")
 }
 
 // duration returns "" for 0.

@@ -18,11 +18,12 @@ const silenceMax = 7 * time.Second // a node that misses two heartbeats counts a
 
 // Change is what a Watch yields.
 type Change struct {
-	// Type is "put", "delete", "expire" or "reset". After a reset, changes may have been missed, for
-	// example because the watch has failed over to another node. Read the keys again.
+	// Type is "put", "delete", "expire", "ready" or "reset". "ready" says that the puts so far were
+	// all the current values. "reset" says to forget all values, for example because the watch has
+	// failed over to another node. The current values and another "ready" follow.
 	Type    string
 	Key     string
-	Value   []byte  // of a put; nil if it exceeds 64 KiB or is no longer stored
+	Value   []byte  // of a put
 	Version Version // of a put
 }
 
@@ -38,13 +39,33 @@ type Watch struct {
 // Err says why Changes was closed.
 func (w *Watch) Err() error { return *or(w.err.Load(), new(error)) }
 
-// Watch returns the changes that are made to prefix, and to the keys under it, from now until ctx
-// ends.
+// Watch yields the current values of prefix and the keys under it, then "ready", and then each change
+// until ctx ends.
 func (c *Client) Watch(ctx context.Context, prefix string) (*Watch, error) {
+	return c.watch(ctx, prefix, true)
+}
+
+// WatchChanges is like Watch, but leaves out the current values and "ready". A "reset" then says that
+// changes may have been missed, and a put's Value is nil if it exceeds 64 KiB or is no longer stored.
+func (c *Client) WatchChanges(ctx context.Context, prefix string) (*Watch, error) {
+	return c.watch(ctx, prefix, false)
+}
+
+func (c *Client) watch(ctx context.Context, prefix string, withValues bool) (*Watch, error) {
 	changes, begun := make(chan Change), make(chan error, 2)
 	w := &Watch{Changes: changes}
-	s := &stream{client: c, prefix: prefix, onReady: func() { begun <- nil }}
-	s.onChange = func(name string, data envelope) {
+	s := &stream{client: c, prefix: prefix, isMirror: withValues}
+	isNew, isReady := withValues, false
+	s.onEvent = func(name string, data envelope) {
+		if !s.hasStarted {
+			s.hasStarted = true
+			begun <- nil
+		}
+		// A node begins with a reset, and sends "ready" after every commit.
+		if name == "" || (name == "reset" && isNew) || (name == "ready" && isReady) {
+			return
+		}
+		isNew, isReady = false, name == "ready" || (isReady && name != "reset")
 		change := Change{Type: name, Key: data.Key}
 		if name == "put" {
 			change.Value, change.Version = data.bytes(), data.Version
@@ -67,13 +88,12 @@ type stream struct {
 	client   *Client
 	prefix   string
 	isMirror bool
-	onChange func(name string, data envelope)
-	onReady  func() // whenever a mirror has whole transactions, or once a watch has begun
+	onEvent  func(name string, data envelope) // the name is "" unless it is a Change's type
 
-	node     atomic.Int64
-	position string      // the id of the last event
-	wasReady bool        // until then, the stream gives up like any other call
-	isLive   atomic.Bool // whether the current connection has been ready
+	node       atomic.Int64
+	position   string      // the id of the last event
+	hasStarted bool        // until its creator returns, the stream gives up like any other call
+	isLive     atomic.Bool // whether the current connection has been ready
 }
 
 func (s *stream) follow(ctx context.Context) error {
@@ -87,10 +107,10 @@ func (s *stream) follow(ctx context.Context) error {
 		case best != node:
 			node = best
 			continue
-		case s.wasReady && n.mayPass(failed) && !failed.temporary:
+		case s.hasStarted && n.mayPass(failed) && !failed.temporary:
 			log.Println("a kvs watch is interrupted:", failed)
 			sleep(ctx, 20*pause)
-		case !failed.temporary || (!s.wasReady && time.Since(began) > n.retryFor):
+		case !failed.temporary || (!s.hasStarted && time.Since(began) > n.retryFor):
 			return failed
 		}
 		sleep(ctx, 5*pause)
@@ -135,16 +155,15 @@ func (s *stream) read(ctx context.Context, lines *bufio.Reader) error {
 		if !s.isMirror || event["event"] == "ready" {
 			s.isLive.Store(true)
 		}
-		switch name := event["event"]; {
-		case name == "put" || name == "delete" || name == "expire" || name == "reset":
+		switch name := event["event"]; name {
+		case "put", "delete", "expire", "reset", "ready":
 			var data envelope
 			if err := json.Unmarshal([]byte(event["data"]), &data); err != nil {
 				return err
 			}
-			s.onChange(name, data)
-		case name == "ready" || !(s.isMirror || s.wasReady):
-			s.wasReady = true
-			s.onReady()
+			s.onEvent(name, data)
+		default:
+			s.onEvent("", envelope{})
 		}
 		s.position = or(event["id"], s.position)
 	}

@@ -1,34 +1,42 @@
 // The calls of a Client. index.d.ts describes them.
 
-import { ifFound, only } from './error.js';
+import { KvsError, ifFound, only } from './error.js';
 import { Lock } from './lock.js';
 import { Mirror } from './mirror.js';
 import { Nodes } from './nodes.js';
+import { checked } from './options.js';
 import { send } from './retry.js';
-import { quote } from './transport.js';
+import { quote, sleep } from './transport.js';
+import { Turns } from './turns.js';
 import { runTxn } from './txn.js';
 import {
   decode,
   duration,
   encode,
+  entryOf,
   expectation,
   fieldsOf,
   isStrong,
   json,
+  patchOf,
   versionOf,
 } from './value.js';
-import { Stream } from './watch.js';
+import { startWatch } from './watch.js';
 
-/** @import { Change, Client as Api, ClientOptions, Expected, Swap } from './index.js' */
+/** @import { Client as Api, ClientOptions, Expected, Swap } from './index.js' */
 /** @import { Request } from './retry.js' */
+
+const [BACKOFF_MS_MIN, BACKOFF_MS_MAX] = [10, 500];
 
 /** @implements {Api} */
 export class Client {
   #nodes;
+  #turns = new Turns();
 
-  /** @param {ClientOptions} options */
-  constructor(options = {}) {
-    this.#nodes = new Nodes(options);
+  /** @param {ClientOptions | string} [options] */
+  constructor(options) {
+    if (arguments.length > 1) throw new TypeError('pass one object, as in { url, token }');
+    this.#nodes = new Nodes(typeof options === 'string' ? { url: options } : options);
   }
 
   /** @type {Api['get']} */
@@ -37,61 +45,105 @@ export class Client {
   }
 
   /** @type {Api['read']} */
-  async read(key, { signal } = {}) {
+  async read(key, options) {
+    const { signal } = checked(options, 'signal');
     const found = await this.#read(key, signal);
-    const expiresAt = found?.expires_at ? new Date(found.expires_at) : undefined;
-    return found && { value: decode(found), version: versionOf(found), expiresAt };
+    return found && entryOf(found);
   }
 
   /** @type {Api['put']} */
-  async put(key, value, { ttl, signal } = {}) {
+  async put(key, value, options) {
+    const { ttl, signal } = checked(options, 'ttl', 'signal');
     const request = this.#request('PUT', 'kv', key, 'write', signal);
     if (ttl !== undefined) request.path += `?ttl=${duration(ttl)}`;
     return this.#write(key, { ...request, body: encode(value), seen: [] });
   }
 
   /** @type {Api['delete']} */
-  async delete(key, { signal, ...others } = {}) {
-    // Ignoring a condition would delete what the caller meant to keep.
-    if (Object.keys(others).length > 0) throw new TypeError('for a condition, use deleteIf');
+  async delete(key, options) {
+    const { signal } = checked(options, 'signal');
     await ifFound(this.#write(key, this.#request('DELETE', 'kv', key, 'write', signal)));
   }
 
   /** @type {Api['deleteIf']} */
-  async deleteIf(key, expected, { signal } = {}) {
+  async deleteIf(key, expected, options) {
+    const { signal } = checked(options, 'signal');
     const swap = await ifFound(this.#trySwap(key, expected, { delete: true }, signal));
     return swap ?? { swapped: true };
   }
 
   /** @type {Api['cas']} */
-  async cas(key, expected, value, { ttl, signal } = {}) {
+  async cas(key, expected, value, options) {
+    const { ttl, signal } = checked(options, 'ttl', 'signal');
     return this.#trySwap(key, expected, fieldsOf(encode(value), duration(ttl)), signal);
   }
 
   /** @type {Api['update']} */
-  async update(key, change, { ttl, signal } = {}) {
-    for (;;) {
-      const old = await this.#read(key, signal, true);
-      const value = await change(old && decode(old));
-      const fields = fieldsOf(encode(value, old), old ? 'keep' : duration(ttl));
+  async update(key, change, options) {
+    const { ttl, signal } = checked(options, 'ttl', 'signal');
+    const { retryForMs, timeoutMs } = this.#nodes;
+    const deadline = performance.now() + retryForMs;
+    const turn = await this.#turns.take(key, Math.max(retryForMs, timeoutMs), signal);
+    try {
+      for (let conflicts = 0; ; conflicts++) {
+        // The wait for the turn counts towards the time of the first request.
+        const leftMs = conflicts ? retryForMs : deadline - performance.now();
+        const old = await this.#read(key, signal, { isExact: true, retryForMs: leftMs });
+        const value = await this.#turns.run(turn, () => change(old && decode(old)));
+        const fields = fieldsOf(encode(value, old), old ? 'keep' : duration(ttl));
+        try {
+          await this.#swap(key, old && versionOf(old), fields, signal, '?queue=true');
+          return value;
+        } catch (error) {
+          only(error, 'precondition_failed');
+        }
+        // For a local key, the node has held back its answer until it was this client's turn.
+        const backoffMs = Math.min(BACKOFF_MS_MIN * 2 ** conflicts, BACKOFF_MS_MAX);
+        if (isStrong(key)) await sleep(Math.random() * backoffMs, { signal });
+      }
+    } finally {
+      turn.end();
+    }
+  }
+
+  /** @type {Api['increment']} */
+  async increment(key, options) {
+    const { by = 1, ...others } = checked(options, 'by', 'ttl', 'signal');
+    const count = await this.patch(key, [{ op: 'increment', path: '', by }], others);
+    if (count !== undefined) return count;
+    throw new KvsError('outcome_unknown', 'the increment has counted, but the sum was lost');
+  }
+
+  /** @type {Api['patch']} */
+  async patch(key, patch, options) {
+    const { ttl, signal } = checked(options, 'ttl', 'signal');
+    // A node would apply a TTL to an existing key too, so only a creating request has one.
+    for (let exists = true; ; exists = !exists) {
+      const request = this.#request('PATCH', 'kv', key, 'conditional', signal);
+      request.body = patchOf(patch);
+      if (ttl !== undefined) request.headers = { [exists ? 'if-match' : 'if-none-match']: '*' };
+      if (!exists) request.path += `?ttl=${duration(ttl)}`;
       try {
-        await this.#swap(key, old && versionOf(old), fields, signal, '?queue=true');
-        return value;
+        return (await this.#sendWrite(key, request))?.data;
       } catch (error) {
-        only(error, 'precondition_failed');
+        const { current } = only(error, 'precondition_failed');
+        const isTest = ttl === undefined || exists === Boolean(current);
+        if (isTest) throw error;
       }
     }
   }
 
   /** @type {Api['touch']} */
-  async touch(key, ttl, { signal } = {}) {
+  async touch(key, ttl, options) {
+    const { signal } = checked(options, 'signal');
     const request = this.#request('POST', 'touch', key, 'conditional', signal);
     request.path += `?ttl=${ttl === null ? 'none' : duration(ttl)}`;
     return (await ifFound(this.#write(key, request).then(() => true))) ?? false;
   }
 
   /** @type {Api['history']} */
-  async history(key, { signal } = {}) {
+  async history(key, options) {
+    const { signal } = checked(options, 'signal');
     const request = { ...this.#request('GET', 'history', key, 'read', signal), seen: [] };
     /** @type {import('./value.js').Fields[]} */
     const all = (await ifFound(send(this.#nodes, request)))?.body.revisions ?? [];
@@ -99,45 +151,56 @@ export class Client {
   }
 
   /** @type {Api['list']} */
-  async list(prefix, { signal } = {}) {
+  async list(prefix, options) {
+    const set = checked(options, 'versions', 'limit', 'quorum', 'signal');
+    const { versions, limit = Infinity, quorum, signal } = set;
+    if (limit < 1) throw new TypeError('limit must be at least 1');
     const where = { seen: this.#nodes.seen.under(prefix), isStrong: isStrong(`${prefix}/`) };
     const values = new Map();
-    for (let after = ''; after !== undefined; ) {
+    for (let after = ''; after !== undefined && values.size < limit; ) {
       const request = { ...this.#request('GET', 'scan', prefix, 'read', signal), ...where };
-      request.path += `?values=true&limit=1000&after=${quote(after)}`;
+      request.path += `?values=true${quorum ? '&consistency=quorum' : ''}`;
+      request.path += `&limit=${Math.min(limit - values.size, 1000)}&after=${quote(after)}`;
       const page = (await send(this.#nodes, request)).body;
-      for (const item of page.items) values.set(item.key, decode(item));
+      for (const item of page.items) values.set(item.key, versions ? entryOf(item) : decode(item));
       after = page.next;
     }
     return values;
   }
 
   /** @type {Api['txn']} */
-  async txn(lists, { signal } = {}) {
+  async txn(lists, options) {
+    const { signal } = checked(options, 'signal');
     return runTxn(this.#nodes, lists, signal);
   }
 
   /** @type {Api['watch']} */
-  async watch(prefix, { signal } = {}) {
-    const changes = new Stream(this.#nodes, prefix, false, signal).changes();
-    await changes.next();
-    return /** @type {AsyncGenerator<Change>} */ (changes);
+  async watch(prefix, options) {
+    const { changesOnly = false, signal } = checked(options, 'changesOnly', 'signal');
+    return startWatch(this.#nodes, prefix, changesOnly, signal);
   }
 
   /** @type {Api['mirror']} */
-  async mirror(prefix, onChange, { signal } = {}) {
+  async mirror(prefix, onChange, options) {
+    const { signal } = checked(options, 'signal');
+    if (onChange && typeof onChange !== 'function') {
+      throw new TypeError('the options come third, as in mirror(prefix, undefined, { signal })');
+    }
     return new Mirror(this.#nodes, prefix, signal).start(onChange);
   }
 
   /** @type {Api['lock']} */
-  async lock(key, work, { ttl = 15, timeout, signal } = {}) {
+  async lock(key, work, options) {
+    const { ttl = 15, timeout, signal } = checked(options, 'ttl', 'timeout', 'signal');
+    if (typeof work !== 'function') throw new TypeError('pass the work to do as a function');
     const lock = new Lock(this.#nodes, key, ttl);
     await lock.acquire(Math.max(timeout ?? Infinity, 0) * 1000, signal);
     return lock.hold(work, signal);
   }
 
   /** @type {Api['isConnected']} */
-  async isConnected({ signal } = {}) {
+  async isConnected(options) {
+    const { signal } = checked(options, 'signal');
     return this.#nodes.isConnected(this.#nodes.startingAt(this.#nodes.local), signal);
   }
 
@@ -158,9 +221,10 @@ export class Client {
   /**
    * @param {string} key
    * @param {AbortSignal} [signal]
+   * @param {Partial<Request>} [how]
    */
-  async #read(key, signal, isExact = false) {
-    const request = { ...this.#request('GET', 'kv', key, 'read', signal), isExact };
+  async #read(key, signal, how) {
+    const request = { ...this.#request('GET', 'kv', key, 'read', signal), ...how };
     request.path += '?format=envelope';
     return (await ifFound(send(this.#nodes, request)))?.body;
   }
@@ -170,9 +234,18 @@ export class Client {
    * @param {Request} request
    */
   async #write(key, request) {
+    const body = await this.#sendWrite(key, request);
+    return body ? versionOf(body) : undefined;
+  }
+
+  /**
+   * @param {string} key
+   * @param {Request} request
+   */
+  async #sendWrite(key, request) {
     const { body, seen } = await send(this.#nodes, request);
     this.#nodes.seen.remember([key], seen);
-    return body ? versionOf(body) : undefined;
+    return body;
   }
 
   /**
@@ -207,4 +280,14 @@ export class Client {
     if (!current) return { swapped: false };
     return { swapped: false, version: versionOf(current), value: decode(current) };
   }
+}
+
+// JavaScript would drop an argument after the options, such as the TTL in update(k, f, 0, 60).
+const calls = /** @type {Record<string, any>} */ (Client.prototype);
+for (const name of Object.getOwnPropertyNames(calls).filter((it) => it !== 'constructor')) {
+  const call = calls[name];
+  calls[name] = async function (/** @type {unknown[]} */ ...given) {
+    if (given.length <= call.length) return call.apply(this, given);
+    throw new TypeError(`${name} has no argument after its options, which are one object`);
+  };
 }

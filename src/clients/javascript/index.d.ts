@@ -6,8 +6,8 @@ export interface ClientOptions {
   /** The access token. The default is KVS_TOKEN. */
   token?: string;
   /**
-   * A file with the token, used if there is no `token`. It is read again for each request. The
-   * default is KVS_TOKEN_FILE.
+   * A file with the token, instead of `token`. It is read again for each request. The default is
+   * KVS_TOKEN_FILE, unless KVS_TOKEN is set.
    */
   tokenFile?: string;
   /**
@@ -35,6 +35,31 @@ export interface CallOptions {
 export interface WriteOptions extends CallOptions {
   /** The value expires after this many seconds. */
   ttl?: number;
+}
+
+export interface IncrementOptions extends WriteOptions {
+  /** The integer to add. The default is 1. */
+  by?: number | bigint;
+}
+
+export interface ListOptions extends CallOptions {
+  /** Returns an `Entry` for each key, as `read` does. */
+  versions?: boolean;
+  /** Returns only so many keys. */
+  limit?: number;
+  /**
+   * Asks the voters instead of the node's own copy, so that the result includes every acknowledged
+   * write. The prefix must be under `strong/`.
+   */
+  quorum?: boolean;
+}
+
+export interface WatchOptions extends CallOptions {
+  /**
+   * Leaves out the current values and `ready`. A `reset` then says that changes may have been
+   * missed, and a `put` has no value if that exceeds 64 KiB or is no longer stored.
+   */
+  changesOnly?: boolean;
 }
 
 export interface LockOptions {
@@ -89,9 +114,15 @@ export interface Swap {
   value?: any;
 }
 
+export interface Comparison {
+  key: string;
+  /** A condition such as `{ text: 'green' }`, or anything that `cas` accepts. */
+  expected: object | Expected;
+}
+
 /** A transaction. `kvs txn --help` describes the three lists. */
 export interface Txn {
-  compare?: { key: string; expected: object }[];
+  compare?: Comparison[];
   success?: object[];
   failure?: object[];
 }
@@ -105,13 +136,14 @@ export interface Outcome {
 
 export interface Change {
   /**
-   * After a `reset`, changes may have been missed, for example because the watch has failed over to
-   * another node. Read the keys again.
+   * `ready` says that the puts so far were all the current values. `reset` says to forget all
+   * values, for example because the watch has failed over to another node. The current values and
+   * another `ready` follow.
    */
-  type: 'put' | 'delete' | 'expire' | 'reset';
-  /** Empty for a `reset`. */
+  type: 'put' | 'delete' | 'expire' | 'reset' | 'ready';
+  /** Empty for `reset` and `ready`. */
   key: string;
-  /** The value of a `put`, unless it exceeds 64 KiB or is no longer stored. */
+  /** The value of a `put`. */
   value?: any;
   /** The version of a `put`. */
   version?: Version;
@@ -156,6 +188,7 @@ export class KvsError extends Error {
    *
    * - `unavailable`: no node has answered, and nothing was written.
    * - `outcome_unknown`: a write may have taken effect.
+   * - `update_timeout`: earlier updates of the key have taken too long, and nothing was written.
    * - `lock_timeout`: a lock could not be taken in time.
    * - `lock_lost`: a lock was taken away, or could not be renewed in time.
    */
@@ -171,10 +204,11 @@ export class KvsError extends Error {
  *
  * A string is stored as text, a Uint8Array as it is, and anything else as JSON. A value that JSON
  * would change, such as a Map, a Date or NaN, is refused with a TypeError. An integer beyond
- * `Number.MAX_SAFE_INTEGER` is read as a bigint.
+ * `Number.MAX_SAFE_INTEGER` is read as a bigint. An unknown option is a TypeError too.
  */
 export class Client {
-  constructor(options?: ClientOptions);
+  /** A string stands for `{ url }`. */
+  constructor(options?: ClientOptions | string);
 
   /** Returns the value of `key`, or `undefined` if it has none. */
   get(key: string, options?: CallOptions): Promise<any>;
@@ -201,14 +235,30 @@ export class Client {
    * Replaces the value with `change(value)`, and returns the new value. If this creates the key,
    * the key expires after `ttl`. An existing key keeps its expiry.
    *
-   * `change` runs again if another client writes first, but only one result is stored. If the value
-   * has a fraction that a JavaScript number would round, this throws a TypeError.
+   * This client's updates of one key take turns. `change` runs again if another client writes first,
+   * but only one result is stored. If the value has a fraction that a JavaScript number would round,
+   * this throws a TypeError.
    */
   update<T>(
     key: string,
     change: (value: any) => T | Promise<T>,
     options?: WriteOptions,
   ): Promise<T>;
+
+  /**
+   * Adds to a JSON integer, and returns the sum, which is a bigint if a number cannot hold it. An
+   * existing key keeps its expiry. A missing key counts from zero, and expires after `ttl`.
+   */
+  increment(key: string, options?: IncrementOptions): Promise<number>;
+
+  /**
+   * Edits a JSON value with an object of fields to set (`null` removes a field), or with an array of
+   * JSON Patch operations. An existing key keeps its expiry. A missing key starts as an empty object,
+   * and expires after `ttl`.
+   *
+   * Returns the new value, or `undefined` if it exceeds 64 KiB or the first response was lost.
+   */
+  patch(key: string, patch: object, options?: WriteOptions): Promise<any>;
 
   /**
    * Makes `key` expire `ttl` seconds from now, or removes its expiry if `ttl` is `null`. This gives
@@ -220,10 +270,10 @@ export class Client {
   history(key: string, options?: CallOptions): Promise<Revision[]>;
 
   /**
-   * Returns the keys under `prefix` and their values. The result is not a snapshot: keys can change
-   * while they are being listed.
+   * Returns the keys under `prefix` and their values, in key order. The result is not a snapshot:
+   * keys can change while they are being listed.
    */
-  list(prefix: string, options?: CallOptions): Promise<Map<string, any>>;
+  list(prefix: string, options?: ListOptions): Promise<Map<string, any>>;
 
   /**
    * Runs a transaction. The transaction never runs twice, even if the client retries the request.
@@ -231,10 +281,11 @@ export class Client {
   txn(lists: Txn, options?: CallOptions): Promise<Outcome>;
 
   /**
-   * Returns the changes that are made to `prefix`, and to the keys under it, from now on. The watch
-   * lasts until you leave the `for await` loop or the signal aborts, even while no node answers.
+   * Yields the current values of `prefix` and the keys under it, then `ready`, and then each change.
+   * The watch lasts until you leave the `for await` loop or the signal aborts, even while no node
+   * answers.
    */
-  watch(prefix: string, options?: CallOptions): Promise<AsyncIterableIterator<Change>>;
+  watch(prefix: string, options?: WatchOptions): Promise<AsyncIterableIterator<Change>>;
 
   /**
    * Returns a complete copy of `prefix` and the keys under it, which stays current until you close

@@ -1,5 +1,6 @@
 // A copy of a prefix in memory, which follows the node's `/watch`.
 
+import { checked } from './options.js';
 import { childOf } from './transport.js';
 import { Stream } from './watch.js';
 
@@ -46,6 +47,7 @@ export class Mirror {
 
   /** @param {string} key */
   get(key) {
+    if (arguments.length > 1) throw new TypeError('for a default, use mirror.get(key) ?? value');
     this.#end.signal.throwIfAborted();
     return this.#values?.get(key);
   }
@@ -56,7 +58,8 @@ export class Mirror {
   }
 
   /** @param {import('./index.js').CallOptions} [options] */
-  async isConnected({ signal } = {}) {
+  async isConnected(options) {
+    const { signal } = checked(options, 'signal');
     this.#end.signal.throwIfAborted();
     return this.#stream.isLive && this.#nodes.isConnected([this.#stream.node], signal);
   }
@@ -70,10 +73,11 @@ export class Mirror {
     let values = new Map();
     const changes = new Map();
     for await (const change of this.#stream.changes()) {
-      if (change?.type === 'reset') {
+      if (!change) continue;
+      if (change.type === 'reset') {
         values = new Map();
         changes.clear();
-      } else if (change) {
+      } else if (change.type !== 'ready') {
         changes.set(change.key, change);
       } else if (changes.size > 0 || values !== this.#values) {
         for (const { type, key, value } of changes.values()) {
@@ -82,6 +86,7 @@ export class Mirror {
         }
         changes.clear();
         this.#values = values;
+        this.#stream.hasStarted = true;
         await onChange();
       }
     }

@@ -24,7 +24,7 @@ export class Nodes {
   #isLocalSuspected = false;
   #isProbing = false;
 
-  /** @param {import('./index.js').ClientOptions} options */
+  /** @param {import('./index.js').ClientOptions} [options] */
   constructor(options) {
     const { urls, token, ca, timeoutMs, retryForMs } = settings(options);
     this.endpoints = urls.map((url) => new Endpoint(url, token, ca));

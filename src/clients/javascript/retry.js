@@ -21,6 +21,7 @@ const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
  * @property {boolean} isStrong
  * @property {import('./value.js').Body} [body]
  * @property {import('./seen.js').SeenToken[]} [seen] The writes that the node must have.
+ * @property {Record<string, string>} [headers]
  * @property {boolean} [isExact]
  * @property {number} [timeoutMs] Replaces the client's setting.
  * @property {number} [retryForMs] Replaces the client's setting.
@@ -98,6 +99,7 @@ async function attempt(nodes, node, request, uuid, inDoubt) {
   return nodes.endpoints[node].fetch(request.method, request.path, {
     data: body?.data,
     headers: {
+      ...request.headers,
       'content-type': body?.type,
       'idempotency-key': uuid,
       'kvs-retry': inDoubt ? 'true' : '',

@@ -68,12 +68,11 @@ export class Endpoint {
     if (signal?.aborted) throw this.unavailable('aborted', false);
     const isTls = this.#url.protocol === 'https:';
     // Given a URL, Node.js 18 would ignore `path` for HTTPS.
-    const { hostname, port, auth } = urlToHttpOptions(this.#url);
+    const { hostname, port } = urlToHttpOptions(this.#url);
     const allHeaders = Object.entries({ authorization: this.#token.header(), ...headers });
     const request = (isTls ? https : http).request({
       hostname,
       port,
-      auth,
       method,
       path: this.#url.pathname.replace(/\/$/, '') + path,
       headers: Object.fromEntries(allHeaders.filter(([, value]) => value)),
@@ -130,7 +129,12 @@ export class Endpoint {
       response.destroy();
       throw this.#fromProxy(status);
     }
-    if (status >= 300) throw Object.assign(this.#rejection(status, await text(pieces())), { seen });
+    if (status >= 300) {
+      const failure = this.#rejection(status, await text(pieces()));
+      // Unlike a full disk, a full register is full on every node.
+      failure.isTemporary &&= failure.code !== 'storage_full' || 'retry-after' in response.headers;
+      throw Object.assign(failure, { seen });
+    }
     return { pieces: pieces(), seen };
   }
 

@@ -1,8 +1,11 @@
 // Transactions.
 
 import { KvsError } from './error.js';
+import { checked } from './options.js';
 import { send } from './retry.js';
-import { isStrong, json } from './value.js';
+import { expectation, isPlain, isStrong, json } from './value.js';
+
+const LISTS = /** @type {const} */ (['compare', 'success', 'failure']);
 
 /**
  * @param {import('./nodes.js').Nodes} nodes
@@ -10,7 +13,7 @@ import { isStrong, json } from './value.js';
  * @param {AbortSignal} [signal]
  */
 export async function runTxn(nodes, lists, signal) {
-  const { compare = [], success = [], failure = [] } = lists;
+  const { compare = [], success = [], failure = [] } = checked(lists, ...LISTS);
   const operations = [...success, ...failure];
   const keys = [...compare.map(({ key = '' }) => key), ...keysOf(operations)];
   const reply = await send(nodes, {
@@ -18,7 +21,7 @@ export async function runTxn(nodes, lists, signal) {
     path: '/txn',
     kind: operations.some(isWrite) ? 'conditional' : 'read',
     isStrong: keys.some(isStrong),
-    body: json(lists),
+    body: json({ compare: compare.map(comparison), success, failure }),
     seen: nodes.seen.of(keys),
     signal,
   });
@@ -29,6 +32,12 @@ export async function runTxn(nodes, lists, signal) {
     throw new KvsError('outcome_unknown', 'an earlier attempt may have run the transaction');
   }
   return reply.body;
+}
+
+/** @param {import('./index.js').Comparison} fields */
+function comparison(fields) {
+  if (!('expected' in fields) || isPlain(fields.expected)) return fields;
+  return { ...fields, expected: expectation(/** @type {any} */ (fields.expected)) };
 }
 
 /** @type {(operations: object[]) => string[]} */

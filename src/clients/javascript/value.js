@@ -38,6 +38,22 @@ export function decode(envelope) {
 /** @type {(value: unknown) => Body} */
 export const json = (value) => ({ data: stringify(value), type: 'application/json' });
 
+/** @type {(patch: unknown) => Body} */
+export function patchOf(patch) {
+  if (Array.isArray(patch)) return { ...json(patch), type: 'application/json-patch+json' };
+  if (isPlain(patch)) return { ...json(patch), type: 'application/merge-patch+json' };
+  throw new TypeError('a patch is an object of fields to set, or an array of operations');
+}
+
+/**
+ * This also accepts the plain objects of another realm, as in Jest.
+ * @param {unknown} value
+ */
+export function isPlain(value) {
+  if (typeof value !== 'object' || value === null) return false;
+  return !Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value);
+}
+
 /** @param {string} text */
 function wellFormed(text) {
   if (/\p{Surrogate}/u.test(text)) throw new TypeError('cannot store half of a surrogate pair');
@@ -55,8 +71,7 @@ function stringify(value, depth = 0) {
   if (depth === DEPTH_MAX) throw new TypeError(`JSON may be nested at most ${DEPTH_MAX} levels deep`);
   const inner = (/** @type {unknown} */ part) => stringify(part, depth + 1);
   if (Array.isArray(value)) return `[${Array.from(value, inner)}]`;
-  // This also accepts the plain objects of another realm, as in Jest.
-  if (typeof value === 'object' && !Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value)) {
+  if (isPlain(value)) {
     const fields = Object.entries(value).filter(([, field]) => field !== undefined);
     return `{${fields.map(([name, field]) => `${inner(name)}:${inner(field)}`)}}`;
   }
@@ -104,7 +119,16 @@ export function expectation(expected) {
   if (expected === undefined || expected === null) return { absent: true };
   if (typeof expected === 'string') return { uuid: expected };
   if (typeof expected === 'number') return { timestamp: expected };
-  return versionOf(expected);
+  if (Object.keys(expected).every((name) => ['uuid', 'timestamp'].includes(name))) {
+    return versionOf(expected);
+  }
+  throw new TypeError('expect a version such as entry.version, a uuid, a timestamp, or undefined');
+}
+
+/** @type {(fields: Fields) => import('./index.js').Entry} */
+export function entryOf(fields) {
+  const expiresAt = fields.expires_at ? new Date(fields.expires_at) : undefined;
+  return { value: decode(fields), version: versionOf(fields), expiresAt };
 }
 
 /** @type {(fields: Fields) => import('./index.js').Version} */

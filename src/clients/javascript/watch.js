@@ -8,6 +8,32 @@ import { decode, parse, versionOf } from './value.js';
 
 const SILENCE_MS_MAX = 7000; // a node that misses two heartbeats counts as dead
 
+/**
+ * Resolves once a node has answered.
+ * @param {import('./nodes.js').Nodes} nodes
+ * @param {string} prefix
+ * @param {boolean} changesOnly
+ * @param {AbortSignal} [signal]
+ */
+export async function startWatch(nodes, prefix, changesOnly, signal) {
+  async function* follow() {
+    const stream = new Stream(nodes, prefix, !changesOnly, signal);
+    let [isNew, isReady] = [!changesOnly, false];
+    for await (const change of stream.changes()) {
+      if (!stream.hasStarted) yield;
+      stream.hasStarted = true;
+      // A node begins with a reset, and sends `ready` after every commit.
+      if (!change || (change.type === 'reset' ? isNew : change.type === 'ready' && isReady)) continue;
+      isNew = false;
+      isReady = change.type === 'ready' || (isReady && change.type !== 'reset');
+      yield change;
+    }
+  }
+  const changes = follow();
+  await changes.next();
+  return /** @type {AsyncGenerator<import('./index.js').Change>} */ (changes);
+}
+
 export class Stream {
   #nodes;
   #path;
@@ -15,6 +41,7 @@ export class Stream {
   #signal;
   #position = ''; // the id of the last event
   isLive = false; // whether the current connection has been ready
+  hasStarted = false; // until its creator returns, the stream gives up like any other call
 
   /**
    * @param {import('./nodes.js').Nodes} nodes
@@ -31,13 +58,12 @@ export class Stream {
   }
 
   /**
-   * Also yields `null` whenever a mirror has whole transactions, or once a watch has begun.
+   * Yields `null` for any other message, such as the first of a connection.
    * @returns {AsyncGenerator<import('./index.js').Change | null>}
    */
   async *changes() {
     const [nodes, signal] = [this.#nodes, this.#signal];
     const deadline = performance.now() + nodes.retryForMs;
-    let wasReady = false; // until then, the stream gives up like any other call
     this.node = await nodes.bestForWatch(this.node, { signal });
     for (;;) {
       this.isLive = false;
@@ -50,11 +76,10 @@ export class Stream {
           if (type === 'put') {
             const put = parse(data);
             yield { type, key: put.key, value: decode(put), version: versionOf(put) };
-          } else if (type === 'delete' || type === 'expire' || type === 'reset') {
-            yield { type, key: parse(data).key ?? '' };
-          } else if (type === 'ready' || !(this.#isMirror || wasReady)) {
-            wasReady = true;
-            yield null;
+          } else if (type === 'delete' || type === 'expire') {
+            yield { type, key: parse(data).key };
+          } else {
+            yield type === 'reset' || type === 'ready' ? { type, key: '' } : null;
           }
         }
         continue;
@@ -63,7 +88,7 @@ export class Stream {
         signal?.throwIfAborted();
         const error = only(failure);
         const isRetried = error.isTemporary && performance.now() < deadline;
-        if (!(wasReady ? nodes.mayPass(error) : isRetried)) throw error;
+        if (!(this.hasStarted ? nodes.mayPass(error) : isRetried)) throw error;
         if (!error.isTemporary) {
           console.error('a kvs watch is interrupted:', error.message);
           await sleep(20 * PAUSE_MS, { signal });

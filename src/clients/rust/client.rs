@@ -7,7 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::Method;
-use serde_json::json;
+use reqwest::header::{IF_MATCH, IF_NONE_MATCH};
+use serde_json::{Value as Json, json};
+use tokio::time::{Instant, sleep, timeout};
+use uuid::Uuid;
 
 use crate::api::code::Code;
 use crate::api::{Envelope, History, ScanPage, Written};
@@ -18,10 +21,16 @@ use crate::nodes::Nodes;
 use crate::options::Options;
 use crate::retry::{Kind, Request};
 use crate::transport::{key_path, prefix_path, query_value};
+use crate::turns::Turns;
 use crate::txn::{Outcome, Txn};
 use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Version, parse_key};
-use crate::watch::Watch;
-use kvs_core::model::{Key, Prefix, duration};
+use crate::watch::{Purpose, Watch};
+use kvs_core::model::{ContentType, Key, Prefix, duration};
+
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The most keys that a node lists at once.
+const PAGE_KEYS_MAX: usize = 1000;
 
 /// Uses the first working node in its list. Clones share their connections.
 ///
@@ -34,13 +43,24 @@ use kvs_core::model::{Key, Prefix, duration};
 #[derive(Clone)]
 pub struct Client {
     nodes: Arc<Nodes>,
+    turns: Arc<Turns>,
+}
+
+/// The options of [`Client::list_with`].
+#[derive(Clone, Copy, Debug, Default)]
+pub struct ListOptions {
+    /// Returns only so many keys.
+    pub limit: Option<usize>,
+    /// Asks the voters instead of the node's own copy, so that the result includes every
+    /// acknowledged write. The prefix must be under `strong/`.
+    pub quorum: bool,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "all calls can fail in the same ways")]
 impl Client {
     /// Creates a client, without connecting to a node yet.
     pub fn new(options: &Options) -> Result<Self> {
-        Ok(Self { nodes: Arc::new(Nodes::new(options)?) })
+        Ok(Self { nodes: Arc::new(Nodes::new(options)?), turns: Arc::default() })
     }
 
     /// Creates a client with [`Options::from_env`].
@@ -55,10 +75,7 @@ impl Client {
 
     /// Returns the value of `key` with its version and its expiry, if it has a value.
     pub async fn read(&self, key: &str) -> Result<Option<Entry>> {
-        let key = parse_key(key)?;
-        let path = key_path("kv", &key) + "?format=envelope&exact=true";
-        let reply = self.nodes.send(self.request(Method::GET, path, Kind::Read, &key)).await;
-        if_found(reply)?.map(|reply| self.entry(reply.body?)).transpose()
+        self.read_within(key, None).await
     }
 
     /// Stores a value, which expires after `ttl` if that is given. Returns the new version, or
@@ -105,15 +122,22 @@ impl Client {
     /// Replaces the value with `change(value)`, and returns the new value. If this creates the key,
     /// the key expires after `ttl`. An existing key keeps its expiry.
     ///
-    /// `change` runs again if another client writes first, but only one result is stored.
+    /// The updates of one key by this client and its clones take turns. `change` runs again if
+    /// another client writes first, but only one result is stored.
     pub async fn update(
         &self,
         key: &str,
         ttl: Option<Duration>,
         mut change: impl FnMut(Option<Value>) -> Result<Value>,
     ) -> Result<Value> {
+        let (began, retry_for) = (Instant::now(), self.nodes.retry_for);
+        let turn = timeout(retry_for.max(self.nodes.timeout), self.turns.take(key)).await;
+        let _turn = turn.map_err(|_| Error::UpdateTimeout(key.to_owned()))?;
+        // The wait for the turn counts towards the time of the first request.
+        let mut time_left = Some(retry_for.saturating_sub(began.elapsed()));
+        let mut backoff = BACKOFF_MIN;
         loop {
-            let old = self.read(key).await?;
+            let old = self.read_within(key, time_left.take()).await?;
             let (expected, ttl) = match &old {
                 Some(old) => (old.version.into(), Some("keep".to_owned())),
                 None => (Expected::Absent, ttl.map(duration::format)),
@@ -123,6 +147,66 @@ impl Client {
                 Err(error) if error.is(Code::PreconditionFailed) => {}
                 swapped => return swapped.map(|_| value),
             }
+            // For a local key, the node has held back its answer until it was this client's turn.
+            if parse_key(key)?.is_strong() {
+                let [.., random] = Uuid::now_v7().into_bytes();
+                sleep(backoff * u32::from(random) / 256).await;
+                backoff = BACKOFF_MAX.min(2 * backoff);
+            }
+        }
+    }
+
+    /// Adds `by` to a JSON integer, and returns the sum. An existing key keeps its expiry. A missing
+    /// key counts from zero, and expires after `ttl`.
+    pub async fn increment(&self, key: &str, by: i64, ttl: Option<Duration>) -> Result<i64> {
+        let sum =
+            self.patch(key, json!([{ "op": "increment", "path": "", "by": by }]), ttl).await?;
+        sum.and_then(|sum| sum.parse().ok()).ok_or_else(|| {
+            let why = "the increment has counted, but the sum was lost or exceeds 64 bits";
+            Error::OutcomeUnknown(Box::new(Error::invalid(why)))
+        })
+    }
+
+    /// Edits a JSON value with an object of fields to set (`null` removes a field), or with an array
+    /// of JSON Patch operations. An existing key keeps its expiry. A missing key starts as an empty
+    /// object, and expires after `ttl`.
+    ///
+    /// Returns the new value, or `None` if it exceeds 64 KiB or the first response was lost.
+    pub async fn patch(
+        &self,
+        key: &str,
+        patch: Json,
+        ttl: Option<Duration>,
+    ) -> Result<Option<Value>> {
+        let key = parse_key(key)?;
+        let content_type = match patch {
+            Json::Object(_) => "application/merge-patch+json",
+            Json::Array(_) => "application/json-patch+json",
+            _ => return Err(Error::invalid("a patch is a JSON object or array")),
+        };
+        // A node would apply a TTL to an existing key too, so only a creating request has one.
+        let mut exists = true;
+        loop {
+            let query =
+                ttl.filter(|_| !exists).map(|ttl| format!("?ttl={}", duration::format(ttl)));
+            let route = key_path("kv", &key) + &query.unwrap_or_default();
+            let mut request = self.request(Method::PATCH, route, Kind::Conditional, &key);
+            request.body = Some((content_type.to_owned(), patch.to_string().into()));
+            request.condition = ttl.map(|_| if exists { IF_MATCH } else { IF_NONE_MATCH });
+            let error = match self.nodes.send::<Written<'_>>(request).await {
+                Ok(reply) => {
+                    self.nodes.seen.remember(&key, reply.seen.as_deref());
+                    let data = reply.body.ok().and_then(|it| it.data);
+                    return Ok(data.map(|it| Value::new(it.get().to_owned(), &ContentType::json())));
+                }
+                Err(error) => error,
+            };
+            let is_found = error.problem().and_then(|it| it.current.flatten()).is_some();
+            let is_test = ttl.is_none() || exists == is_found;
+            if !error.is(Code::PreconditionFailed) || is_test {
+                return Err(error);
+            }
+            exists = !exists;
         }
     }
 
@@ -150,20 +234,32 @@ impl Client {
     /// Returns the keys under `prefix` and their values. The result is not a snapshot: keys can
     /// change while they are being listed.
     pub async fn list(&self, prefix: &str) -> Result<BTreeMap<String, Value>> {
-        let prefix = parse_prefix(prefix)?;
-        let path = prefix_path("scan", &prefix) + "?values=true&exact=true&limit=1000&after=";
-        let (mut values, mut next) = (BTreeMap::new(), Some(String::new()));
+        let entries = self.list_with(prefix, ListOptions::default()).await?;
+        Ok(entries.into_iter().map(|(key, entry)| (key, entry.value)).collect())
+    }
+
+    /// Like [`Self::list`], but also returns each key's version and expiry.
+    pub async fn list_with(
+        &self,
+        prefix: &str,
+        options: ListOptions,
+    ) -> Result<BTreeMap<String, Entry>> {
+        let (prefix, limit) = (parse_prefix(prefix)?, options.limit.unwrap_or(usize::MAX));
+        let consistency = if options.quorum { "&consistency=quorum" } else { "" };
+        let path = prefix_path("scan", &prefix) + "?values=true&exact=true" + consistency;
+        let (mut entries, mut next) = (BTreeMap::new(), Some(String::new()));
         let seen = self.nodes.seen.under(&prefix);
         while let Some(after) = next {
-            let path = format!("{path}{}", query_value(&after));
+            let size = PAGE_KEYS_MAX.min(limit - entries.len());
+            let path = format!("{path}&limit={size}&after={}", query_value(&after));
             let request = Request::new(Method::GET, path, Kind::Read, prefix.is_strong());
             let page: ScanPage<'_> = self.nodes.send(request.after(seen.clone())).await?.body?;
             for item in page.items {
-                values.insert(item.key.to_string(), self.entry(item)?.value);
+                entries.insert(item.key.to_string(), self.entry(item)?);
             }
-            next = page.next;
+            next = page.next.filter(|_| entries.len() < limit);
         }
-        Ok(values)
+        Ok(entries)
     }
 
     /// Runs a transaction. The transaction never runs twice, even if the client retries the
@@ -172,11 +268,19 @@ impl Client {
         txn.run(&self.nodes).await
     }
 
-    /// Returns the changes that are made to `prefix`, and to the keys under it, from now on.
+    /// Yields the current values of `prefix` and the keys under it, then [`Change::Ready`], and then
+    /// each change.
+    ///
+    /// [`Change::Ready`]: crate::Change::Ready
     pub async fn watch(&self, prefix: &str) -> Result<Watch> {
-        let mut watch = Watch::start(self.nodes.clone(), &parse_prefix(prefix)?, false);
-        watch.next_message().await?;
-        Ok(watch)
+        Watch::start(self.nodes.clone(), &parse_prefix(prefix)?, Purpose::Values).await
+    }
+
+    /// Like [`Self::watch`], but leaves out the current values and `Ready`. A `Reset` then says that
+    /// changes may have been missed, and a `Put` has no value if that exceeds 64 KiB or is no longer
+    /// stored.
+    pub async fn watch_changes(&self, prefix: &str) -> Result<Watch> {
+        Watch::start(self.nodes.clone(), &parse_prefix(prefix)?, Purpose::Changes).await
     }
 
     /// Returns a complete copy of `prefix` and the keys under it, which a task keeps current.
@@ -223,6 +327,13 @@ impl Client {
     /// Begins a request for which the node must have this client's last write of `key`.
     fn request(&self, method: Method, path: String, kind: Kind, key: &Key) -> Request {
         Request::new(method, path, kind, key.is_strong()).after(self.nodes.seen.of([key]))
+    }
+
+    async fn read_within(&self, key: &str, retry_for: Option<Duration>) -> Result<Option<Entry>> {
+        let key = parse_key(key)?;
+        let path = key_path("kv", &key) + "?format=envelope&exact=true";
+        let request = Request { retry_for, ..self.request(Method::GET, path, Kind::Read, &key) };
+        if_found(self.nodes.send(request).await)?.map(|reply| self.entry(reply.body?)).transpose()
     }
 
     async fn swap(

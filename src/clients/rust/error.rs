@@ -39,6 +39,9 @@ pub enum Error {
     /// The response is not what the API describes.
     #[error("unexpected response from {url}: {problem}")]
     BadResponse { url: String, problem: String },
+    /// This client's earlier updates of this key have taken too long, so nothing was sent.
+    #[error("earlier updates of {0} have taken too long, and nothing was written")]
+    UpdateTimeout(String),
     /// This lock was taken away, or could not be renewed in time.
     #[error("the lock {0} was taken away or could not be renewed in time")]
     LockLost(String),
@@ -117,6 +120,8 @@ impl Error {
         match self {
             Self::Unreachable { .. } | Self::Tls { .. } | Self::Cut { .. } => true,
             Self::NotANode { .. } => self.is_in_doubt() || self.is_busy(),
+            // Unlike a full disk, a full register is full on every node.
+            Self::Rejected(it) if self.is(Code::StorageFull) => it.retry_after.is_some(),
             _ => matches!(self.status(), Some(408 | 429 | 502..=504)),
         }
     }

@@ -20,12 +20,13 @@ mod options;
 mod retry;
 mod seen;
 pub mod transport;
+mod turns;
 mod txn;
 mod value;
 mod watch;
 
 pub use api::code::Code;
-pub use client::Client;
+pub use client::{Client, ListOptions};
 pub use error::{Error, Rejection, Result};
 pub use kvs_core::model::{Key, Prefix, Timestamp};
 pub use lock::Lock;

@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::value::Value;
-use crate::watch::{Change, LiveNode, Message, Watch};
+use crate::watch::{Change, LiveNode, Purpose, Watch};
 use kvs_core::model::Prefix;
 
 type Values = Arc<BTreeMap<String, Value>>;
@@ -32,7 +32,7 @@ pub struct Mirror {
 impl Mirror {
     pub(crate) async fn start(nodes: Arc<Nodes>, prefix: &Prefix) -> Result<Self> {
         let (published, values) = watch::channel(Values::default());
-        let watch = Watch::start(nodes.clone(), prefix, true);
+        let watch = Watch::start(nodes.clone(), prefix, Purpose::Mirror).await?;
         let node = watch.node.clone();
         let task = Some(tokio::spawn(follow(watch, published)));
         let mut mirror = Self { nodes, node, values, task };
@@ -100,14 +100,12 @@ fn stopped() -> Error {
 async fn follow(mut watch: Watch, published: watch::Sender<Values>) -> Error {
     let (mut changes, mut is_reset) = (BTreeMap::new(), false);
     loop {
-        match watch.next_message().await {
-            Ok(Message::Change(change)) => match change {
-                Change::Reset => (changes, is_reset) = (BTreeMap::new(), true),
-                Change::Put { key, value, .. } => drop(changes.insert(key, value)),
-                Change::Delete { key } | Change::Expire { key } => drop(changes.insert(key, None)),
-            },
-            Ok(Message::Ready) if changes.is_empty() && !is_reset => {}
-            Ok(Message::Ready) => published.send_modify(|values| {
+        match watch.next().await {
+            Ok(Change::Reset) => (changes, is_reset) = (BTreeMap::new(), true),
+            Ok(Change::Put { key, value, .. }) => drop(changes.insert(key, value)),
+            Ok(Change::Delete { key } | Change::Expire { key }) => drop(changes.insert(key, None)),
+            Ok(Change::Ready) if changes.is_empty() && !is_reset => {}
+            Ok(Change::Ready) => published.send_modify(|values| {
                 if std::mem::take(&mut is_reset) {
                     *values = Values::default();
                 }

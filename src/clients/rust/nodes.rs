@@ -15,8 +15,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use crate::api::Health;
 use crate::api::code::Code;
-use crate::api::{Health, Replication};
 use crate::error::{Error, Result};
 use crate::options::{Options, Token};
 use crate::seen::SeenWrites;
@@ -193,17 +193,13 @@ impl Nodes {
     /// Returns `None` if the probe fails.
     pub(crate) async fn state(&self, node: usize) -> Option<State> {
         let health = self.health(node, self.timeout / 3).await.ok()?;
-        // Releases before 0.3.0 do not say.
-        let assumed = Replication { site: false, connected: true, caught_up: true, strong: true };
-        let Replication { site, connected, caught_up, strong } =
-            health.replication.unwrap_or(assumed);
-        let is_ready = health.unready.is_none();
-        // A site is meant to work offline.
+        // Releases before 0.3.0 do not say. A site is meant to work offline.
+        let may_be_used = health.replication.is_none_or(|it| it.site || it.caught_up);
         Some(State {
-            is_usable: is_ready && health.mode.is_none() && (site || caught_up),
-            has_quorum: strong,
-            is_current: is_ready && caught_up,
-            is_behind: !is_ready || !(site || connected),
+            is_usable: health.unready.is_none() && health.mode.is_none() && may_be_used,
+            has_quorum: health.replication.is_none_or(|it| it.strong),
+            is_current: health.is_current(),
+            is_behind: health.is_behind(),
         })
     }
 

@@ -19,7 +19,7 @@ pub struct Options {
     pub ca: Option<PathBuf>,
     /// The access token.
     pub token: Option<String>,
-    /// A file with the token, if `token` is not set. It is read again for each request.
+    /// A file with the token, instead of `token`. It is read again for each request.
     pub token_file: Option<PathBuf>,
     /// How long a node may be silent before it counts as failed. The default is 7 s, because a node
     /// can take 5 s to find that it cannot reach a majority of the voters. An upload gets another
@@ -37,15 +37,17 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Reads `KVS_URL`, `KVS_CA`, `KVS_TOKEN` and `KVS_TOKEN_FILE`. An empty variable is ignored.
+    /// Reads `KVS_URL`, `KVS_CA`, and `KVS_TOKEN` or else `KVS_TOKEN_FILE`. An empty variable is
+    /// ignored.
     #[must_use]
     pub fn from_env() -> Self {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
+        let token = variable("KVS_TOKEN");
         Self {
             url: variable("KVS_URL"),
             ca: variable("KVS_CA").map(PathBuf::from),
-            token: variable("KVS_TOKEN"),
-            token_file: variable("KVS_TOKEN_FILE").map(PathBuf::from),
+            token_file: variable("KVS_TOKEN_FILE").filter(|_| token.is_none()).map(PathBuf::from),
+            token,
             ..Self::default()
         }
     }
@@ -74,7 +76,12 @@ pub(crate) struct Token {
 
 impl Token {
     pub(crate) fn new(options: &Options) -> Result<Self> {
-        let file = options.token_file.clone().filter(|_| options.token.is_none());
+        let file = options.token_file.clone();
+        if file.is_some() && options.token.is_some() {
+            return Err(Error::invalid(
+                "set either `token` or `token_file`, and the other to `None`",
+            ));
+        }
         let text = match &file {
             Some(file) => std::fs::read_to_string(file).map_err(|why| unreadable(file, why))?,
             None => options.token.clone().unwrap_or_default(),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use reqwest::Method;
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{CONTENT_TYPE, HeaderName};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -40,6 +40,8 @@ pub(crate) struct Request {
     pub(crate) body: Option<(String, Bytes)>,
     /// The writes that the node must have.
     pub(crate) seen: Tokens,
+    /// A header whose value is `*`.
+    pub(crate) condition: Option<HeaderName>,
     /// These two replace the client's settings.
     pub(crate) timeout: Option<Duration>,
     pub(crate) retry_for: Option<Duration>,
@@ -47,8 +49,18 @@ pub(crate) struct Request {
 
 impl Request {
     pub(crate) fn new(method: Method, path: String, kind: Kind, is_strong: bool) -> Self {
-        let seen = Tokens::default();
-        Self { method, path, kind, is_strong, body: None, seen, timeout: None, retry_for: None }
+        let (seen, timeout, retry_for) = (Tokens::default(), None, None);
+        Self {
+            method,
+            path,
+            kind,
+            is_strong,
+            body: None,
+            seen,
+            condition: None,
+            timeout,
+            retry_for,
+        }
     }
 
     pub(crate) fn json(self, body: &serde_json::Value) -> Self {
@@ -184,6 +196,9 @@ impl Nodes {
         }
         if let Some(tokens) = request.seen.header() {
             built = built.header(KVS_SEEN, tokens);
+        }
+        if let Some(name) = &request.condition {
+            built = built.header(name, "*");
         }
         if let Some((content_type, bytes)) = &request.body {
             built = built.header(CONTENT_TYPE, content_type).body(bytes.clone());

@@ -354,6 +354,37 @@ fn silence(waited: Duration) -> String {
     format!("no response within {:.0} s", waited.as_secs_f64().ceil())
 }
 
+/// Picks the events of a mirror's stream that a watch shows. A node begins with a `reset`, and sends
+/// `ready` after every commit, but a watch only needs them around a list of values.
+#[derive(Debug)]
+pub struct Markers {
+    is_new: bool,
+    is_ready: bool,
+}
+
+impl Markers {
+    /// `is_new` says that the stream begins with the current values.
+    #[must_use]
+    pub fn new(is_new: bool) -> Self {
+        Self { is_new, is_ready: false }
+    }
+
+    /// Whether to show the stream's next event.
+    pub fn shows(&mut self, event: &Event) -> bool {
+        let is_shown = match event.name.as_str() {
+            "" => false,
+            "reset" => {
+                self.is_ready = false;
+                !self.is_new
+            }
+            "ready" => !std::mem::replace(&mut self.is_ready, true),
+            _ => true,
+        };
+        self.is_new &= !is_shown;
+        is_shown
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

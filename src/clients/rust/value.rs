@@ -28,7 +28,7 @@ pub struct Value {
 }
 
 impl Value {
-    fn new(bytes: impl Into<Bytes>, content_type: &ContentType) -> Self {
+    pub(crate) fn new(bytes: impl Into<Bytes>, content_type: &ContentType) -> Self {
         Self { bytes: bytes.into(), content_type: content_type.as_str().to_owned() }
     }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use reqwest::Method;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -13,7 +13,7 @@ use crate::api::{Envelope, WATCH_SILENCE_MAX};
 use crate::error::{Error, Result};
 use crate::nodes::{Nodes, PROBE_INTERVAL};
 use crate::retry::PAUSE;
-use crate::transport::{Event, EventParser, prefix_path};
+use crate::transport::{Event, EventParser, Markers, prefix_path};
 use crate::value::{Value, Version};
 use kvs_core::model::Prefix;
 
@@ -22,53 +22,74 @@ use kvs_core::model::Prefix;
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant explains its fields")]
 pub enum Change {
-    /// A key has a new version. Its value is `None` if it exceeds 64 KiB or is no longer stored.
+    /// A key has a new version. Only [`watch_changes`](crate::Client::watch_changes) can omit its
+    /// value.
     Put { key: String, value: Option<Value>, version: Version },
     /// A key was deleted.
     Delete { key: String },
     /// A key's TTL has run out.
     Expire { key: String },
-    /// Changes may have been missed, for example because the watch has failed over to another node.
-    /// Read the keys again.
+    /// The puts so far were all the current values.
+    Ready,
+    /// Forget all values, for example because the watch has failed over to another node. The current
+    /// values and another `Ready` follow.
     Reset,
 }
 
 /// The node that a watch is connected to, once that connection has been ready.
 pub(crate) type LiveNode = Arc<Mutex<Option<usize>>>;
 
-pub(crate) enum Message {
-    Change(Change),
-    /// A mirror has whole transactions, or a plain watch has begun.
-    Ready,
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Purpose {
+    Changes,
+    Values,
+    /// Like `Values`, but with a `Reset` at the start, and a `Ready` after whole transactions.
+    Mirror,
 }
 
 /// The changes under a prefix, in the order in which a node has stored them. Dropping the watch
 /// closes its connection.
 #[derive(Debug)]
 pub struct Watch {
-    messages: mpsc::Receiver<Result<Message>>,
+    messages: mpsc::Receiver<Result<Change>>,
     pub(crate) node: LiveNode,
     task: JoinHandle<()>,
 }
 
 impl Watch {
-    pub(crate) fn start(nodes: Arc<Nodes>, prefix: &Prefix, is_mirror: bool) -> Self {
+    /// Returns once a node has answered.
+    pub(crate) async fn start(
+        nodes: Arc<Nodes>,
+        prefix: &Prefix,
+        purpose: Purpose,
+    ) -> Result<Self> {
         let (sender, messages) = mpsc::channel(16);
+        let (answered, has_answered) = oneshot::channel();
         let node = LiveNode::default();
         let mut stream = Stream {
             nodes,
-            path: format!("{}?mirror={is_mirror}", prefix_path("watch", prefix)),
-            is_mirror,
+            path: format!(
+                "{}?mirror={}",
+                prefix_path("watch", prefix),
+                purpose != Purpose::Changes
+            ),
+            purpose,
             node: node.clone(),
             position: String::new(),
-            was_ready: false,
+            markers: Markers::new(purpose == Purpose::Values),
+            answered: Some(answered),
+            has_started: false,
             sender,
         };
         let task = tokio::spawn(async move {
             let error = stream.follow().await;
             let _ = stream.sender.send(Err(error)).await;
         });
-        Self { messages, node, task }
+        let mut watch = Self { messages, node, task };
+        if has_answered.await.is_err() {
+            watch.next().await?;
+        }
+        Ok(watch)
     }
 
     /// Waits for the next change, even while no node answers. Cancelling this loses no change.
@@ -77,14 +98,6 @@ impl Watch {
     /// Fails after a permanent error, such as an expired token. If the token comes from a file, the
     /// watch waits for a new token instead.
     pub async fn next(&mut self) -> Result<Change> {
-        loop {
-            if let Message::Change(change) = self.next_message().await? {
-                return Ok(change);
-            }
-        }
-    }
-
-    pub(crate) async fn next_message(&mut self) -> Result<Message> {
         let stopped = || Error::invalid("the watch has stopped after an earlier error");
         self.messages.recv().await.ok_or_else(stopped)?
     }
@@ -99,13 +112,15 @@ impl Drop for Watch {
 struct Stream {
     nodes: Arc<Nodes>,
     path: String,
-    is_mirror: bool,
+    purpose: Purpose,
     node: LiveNode,
     /// The id of the last event.
     position: String,
-    /// Until the stream has been ready once, it gives up like any other call.
-    was_ready: bool,
-    sender: mpsc::Sender<Result<Message>>,
+    markers: Markers,
+    answered: Option<oneshot::Sender<()>>,
+    /// Until the call that has created the stream returns, it gives up like any other call.
+    has_started: bool,
+    sender: mpsc::Sender<Result<Change>>,
 }
 
 impl Stream {
@@ -123,7 +138,7 @@ impl Stream {
             };
             let has_worked = self.node.lock().take().is_some();
             let is_new = began.elapsed() < nodes.retry_for;
-            if !(self.was_ready && nodes.may_pass(&error) || is_new && error.is_temporary()) {
+            if !(self.has_started && nodes.may_pass(&error) || is_new && error.is_temporary()) {
                 return error;
             }
             if !error.is_temporary() {
@@ -146,38 +161,41 @@ impl Stream {
         let mut parser = EventParser::default();
         while let Some(chunk) = endpoint.chunk(&mut response, timeout).await? {
             for event in parser.push(&chunk).map_err(|why| endpoint.bad_response(why))? {
-                if !self.is_mirror || event.name == "ready" {
+                let (is_ready, is_mirror) =
+                    (event.name == "ready", self.purpose == Purpose::Mirror);
+                if is_ready || self.purpose == Purpose::Changes {
                     *self.node.lock() = Some(node);
                 }
-                let message = self.message(&event);
-                let message = message.map_err(|why| endpoint.bad_response(&why.to_string()))?;
-                if let Some(message) = message {
-                    self.was_ready |= matches!(message, Message::Ready);
-                    let _ = self.sender.send(Ok(message)).await;
+                self.has_started |= is_ready || !is_mirror;
+                if let Some(answered) = self.answered.take() {
+                    let _ = answered.send(());
+                }
+                let change =
+                    change(&event).map_err(|why| endpoint.bad_response(&why.to_string()))?;
+                if let Some(change) = change.filter(|_| is_mirror || self.markers.shows(&event)) {
+                    let _ = self.sender.send(Ok(change)).await;
                 }
                 self.position = event.id;
             }
         }
         Err(Error::Cut { url: endpoint.url().to_owned(), reason: "the stream ended".to_owned() })
     }
+}
 
-    fn message(&self, event: &Event) -> serde_json::Result<Option<Message>> {
-        let envelope = || serde_json::from_str::<Envelope<'_>>(&event.data);
-        let change = match event.name.as_str() {
-            "put" => {
-                let put = envelope()?;
-                let (key, version) = (put.key.to_string(), Version::of(&put));
-                Change::Put { key, value: Value::of(put), version }
-            }
-            "delete" => Change::Delete { key: envelope()?.key.to_string() },
-            "expire" => Change::Expire { key: envelope()?.key.to_string() },
-            "reset" => Change::Reset,
-            "ready" => return Ok(Some(Message::Ready)),
-            // A stream begins with its position.
-            _ => return Ok((!self.is_mirror && !self.was_ready).then_some(Message::Ready)),
-        };
-        Ok(Some(Message::Change(change)))
-    }
+fn change(event: &Event) -> serde_json::Result<Option<Change>> {
+    let envelope = || serde_json::from_str::<Envelope<'_>>(&event.data);
+    Ok(Some(match event.name.as_str() {
+        "put" => {
+            let put = envelope()?;
+            let (key, version) = (put.key.to_string(), Version::of(&put));
+            Change::Put { key, value: Value::of(put), version }
+        }
+        "delete" => Change::Delete { key: envelope()?.key.to_string() },
+        "expire" => Change::Expire { key: envelope()?.key.to_string() },
+        "reset" => Change::Reset,
+        "ready" => Change::Ready,
+        _ => return Ok(None),
+    }))
 }
 
 async fn better_node(nodes: &Nodes, node: usize) -> usize {

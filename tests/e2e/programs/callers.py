@@ -61,17 +61,23 @@ class Driver:
         threading.Thread(target=self.receive, daemon=True).start()
 
     def receive(self):
-        for answer in map(json.loads, self.process.stdout):
-            self.answers.pop(answer.pop("id")).set_result(answer)
+        with self.process.stdout as lines:
+            for answer in map(json.loads, lines):
+                self.answers.pop(answer.pop("id")).set_result(answer)
 
-    def __call__(self, **request):
+    def __call__(self, patience=PATIENCE, **request):
         """Returns `{"result": RESULT}` or `{"error": CODE}`."""
         with self.sending:
             request["id"] = next(self.ids)
             answer = self.answers[request["id"]] = Future()
             self.process.stdin.write(json.dumps(request).encode() + b"\n")
             self.process.stdin.flush()
-        return answer.result(PATIENCE)
+        return answer.result(patience)
+
+    def stop(self):
+        self.process.kill()
+        self.process.wait()
+        self.process.stdin.close()
 
 
 class CommandLine:

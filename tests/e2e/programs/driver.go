@@ -25,7 +25,11 @@ type request struct {
 	Wait, Timeout                 *seconds
 	RetryFor                      *seconds `json:"retry_for"`
 	Expected                      kvs.Version
-	Txn                           json.RawMessage
+	Txn, Patch                    json.RawMessage
+	Nested                        string
+	By                            int64
+	ChangesOnly                   bool `json:"changes_only"`
+	kvs.ListOptions
 }
 
 type session struct {
@@ -99,7 +103,7 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 		}
 		return object{"value": value, "version": entry.Version}, err
 	case "expiry":
-		entry, err := db.Read(ctx, r.Key, new(string))
+		entry, err := db.Read(ctx, r.Key, new([]byte))
 		return unix(entry.ExpiresAt), err
 	case "list":
 		return texts(db.List(ctx, r.Key))
@@ -113,7 +117,24 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 	case "delete_if":
 		return swapped(db.DeleteIf(ctx, r.Key, r.Expected))
 	case "update":
-		return kvs.Update(ctx, db, r.Key, r.TTL.span(), func(old string) string { return old + r.Value })
+		return kvs.Update(ctx, db, r.Key, r.TTL.span(), func(old string) string {
+			if r.Nested != "" {
+				_, _ = kvs.Update(ctx, db, r.Nested, 0, func(old string) string { return old + "nested" })
+			}
+			r.Nested = ""
+			return old + r.Value
+		})
+	case "increment":
+		return db.Increment(ctx, r.Key, r.By, r.TTL.span())
+	case "patch":
+		return db.Patch(ctx, r.Key, r.Patch, r.TTL.span())
+	case "entries":
+		all, err := db.ListWith(ctx, r.Key, r.ListOptions)
+		rows := []any{}
+		for _, one := range all {
+			rows = append(rows, []any{one.Key, text(one.Value), one.Version})
+		}
+		return rows, err
 	case "touch":
 		return db.Touch(ctx, r.Key, r.TTL.span())
 	case "history":
@@ -126,7 +147,10 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 	case "lock":
 		return holdLock(ctx, db, r)
 	case "watch":
-		if s.watch == nil {
+		if r.ChangesOnly {
+			s.watch, err = db.WatchChanges(ctx, r.Key)
+			return nil, err
+		} else if s.watch == nil {
 			s.watch, err = db.Watch(ctx, r.Key)
 			return nil, err
 		}

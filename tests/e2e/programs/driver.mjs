@@ -24,6 +24,12 @@ function run(session, request) {
   const fields = Object.values(request.expected ?? {});
   const expected = fields.length === 2 ? request.expected : fields[0];
   const swapped = ({ swapped, version = null, value = null }) => ({ swapped, version, value });
+  let { nested, by, limit, quorum } = request;
+  const append = async (old = '') => {
+    if (nested) await db.update(nested, (old = '') => `${old}nested`);
+    nested = undefined;
+    return old + value;
+  };
   return {
     read: () => db.read(key, { signal }).then((it) => it && { ...it, expiresAt: undefined }),
     expiry: () => db.read(key).then(({ expiresAt }) => expiresAt && expiresAt / 1000),
@@ -32,14 +38,20 @@ function run(session, request) {
     delete: () => db.delete(key, { signal }),
     cas: () => db.cas(key, expected, value, { signal }).then(swapped),
     delete_if: () => db.deleteIf(key, expected, { signal }).then(swapped),
-    update: () => db.update(key, (old = '') => old + value, { ttl, signal }),
+    update: () => db.update(key, append, { ttl, signal }),
+    increment: () => db.increment(key, { by, ttl, signal }),
+    patch: () => db.patch(key, request.patch, { ttl, signal }),
+    async entries() {
+      const found = await db.list(key, { versions: true, limit, quorum });
+      return [...found].map(([key, it]) => [key, it.value, it.version]);
+    },
     touch: () => db.touch(key, ttl ?? null, { signal }),
     history: async () => (await db.history(key)).map((it) => [it.value, it.version, it.deleted]),
     txn: async () => (await db.txn(request.txn, { signal })).succeeded,
     lock: () => holdLock(db, request, signal),
     async watch() {
       if (session.watch) return Object.values((await session.watch.next()).value);
-      session.watch = await db.watch(key);
+      session.watch = await db.watch(key, { changesOnly: request.changes_only });
     },
     mirror: async () => Object.fromEntries((session.mirror ??= await db.mirror(key)).all()),
     connected: () => db.isConnected(),

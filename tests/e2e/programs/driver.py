@@ -20,11 +20,16 @@ Python can only cancel `lock`.
     cas        key, expected, value  {"swapped": BOOL, "version": VERSION, "value": TEXT}
     delete_if  key, expected         the same
     update     key, value, ttl       the new text: the old one, if any, followed by `value`
+               nested                its function first updates this key, once (except in Rust)
+    increment  key, by, ttl          the sum
+    patch      key, patch, ttl       the new JSON value
+    entries    key, limit, quorum    [[KEY, TEXT, VERSION], ...]
     touch      key, ttl              whether the key exists
     history    key                   [[TEXT, VERSION, is it a delete?], ...]
     txn        txn (a /txn body)     whether it succeeded
     lock       key, ttl, wait, hold  [began, ended, token], after `hold` seconds or the lock's loss
     watch      key                   null at first, then [type, KEY] or ["put", KEY, TEXT, VERSION]
+               changes_only          for the first call
     mirror     key                   {KEY: TEXT, ...}, from the mirror that the first call has made
     connected, mirror_connected      BOOL
 
@@ -74,7 +79,9 @@ def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None, **mor
         swap = db.cas(key, expected, value) if call == "cas" else db.delete_if(key, expected)
         return {**vars(swap), "version": plain(swap.version)}
     if call == "watch" and db not in watches:
-        watches[db] = db.watch(key)
+        watches[db] = (
+            db.watch(key, changes_only=True) if more.get("changes_only") else db.watch(key)
+        )
         return None
     if call == "watch":
         change = next(watches[db])
@@ -82,11 +89,22 @@ def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None, **mor
         return [change.type, change.key, *put]
     if call == "mirror" and db not in mirrors:
         mirrors[db] = db.mirror(key)
+    if call == "entries":
+        found = db.list(key, versions=True, limit=more.get("limit"), quorum=more.get("quorum"))
+        return [[key, it.value, plain(it.version)] for key, it in found.items()]
+
+    def append(old):
+        if nested := more.pop("nested", None):
+            db.update(nested, lambda old: old + "nested", "")
+        return old + value
+
     return {
         "list": lambda: db.list(key),
         "put": lambda: plain(db.put(key, value, ttl)),
         "delete": lambda: db.delete(key),
-        "update": lambda: db.update(key, lambda old: old + value, "", ttl),
+        "update": lambda: db.update(key, append, "", ttl),
+        "increment": lambda: db.increment(key, more["by"], ttl),
+        "patch": lambda: db.patch(key, more["patch"], ttl),
         "touch": lambda: db.touch(key, ttl),
         "history": lambda: [[it.value, plain(it.version), it.deleted] for it in db.history(key)],
         "txn": lambda: db.txn(**txn)["succeeded"],

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kvs_client::{
-    Change, Client, Error, Expected, Mirror, Operation, Options, Swap, Timestamp, Txn, Uuid, Value,
-    Version, Watch,
+    Change, Client, Error, Expected, ListOptions, Mirror, Operation, Options, Swap, Timestamp, Txn,
+    Uuid, Value, Version, Watch,
 };
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -32,6 +32,11 @@ struct Request {
     hold: f64,
     expected: Option<Wanted>,
     txn: Json,
+    patch: Json,
+    by: i64,
+    limit: Option<usize>,
+    quorum: bool,
+    changes_only: bool,
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -124,6 +129,16 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
             };
             db.update(key, ttl, append).await?.text().into()
         }
+        "increment" => db.increment(key, request.by, ttl).await?.into(),
+        "patch" => {
+            let new = db.patch(key, request.patch.clone(), ttl).await?;
+            new.map(|it| it.parse::<Json>()).transpose()?.into()
+        }
+        "entries" => {
+            let options = ListOptions { limit: request.limit, quorum: request.quorum };
+            let all = db.list_with(key, options).await?.into_iter();
+            all.map(|(key, it)| json!([key, it.value.text(), it.version])).collect()
+        }
         "touch" => db.touch(key, ttl).await?.into(),
         "history" => {
             let all = db.history(key).await?.into_iter();
@@ -151,10 +166,16 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
                 }
                 Change::Delete { key } => json!(["delete", key]),
                 Change::Expire { key } => json!(["expire", key]),
+                Change::Ready => json!(["ready", ""]),
                 _ => json!(["reset", ""]),
             },
             slot => {
-                *slot = Some(db.watch(key).await?);
+                let watch = if request.changes_only {
+                    db.watch_changes(key).await
+                } else {
+                    db.watch(key).await
+                };
+                *slot = Some(watch?);
                 Json::Null
             }
         },
@@ -167,6 +188,7 @@ async fn answer(session: Arc<Session>, request: Request) {
     let code = match timeout(deadline, run(&session, &request)).await {
         Ok(Ok(result)) => return println!("{}", json!({ "id": request.id, "result": result })),
         Ok(Err(Error::LockTimeout(_))) => "lock_timeout",
+        Ok(Err(Error::UpdateTimeout(_))) => "update_timeout",
         Ok(Err(error)) => error.code().map_or("unavailable", |code| code.info().name),
         Err(_) => "cancelled",
     };

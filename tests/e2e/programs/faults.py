@@ -67,7 +67,9 @@ class Request:
 
     def stream(self):
         """Passes a response on as it arrives, until either side hangs up."""
-        headers = {**self.headers, "connection": "close"}.items()
+        token = self.proxy.token or self.proxy.node.cluster.admin
+        credentials = {"authorization": f"Bearer {token}"} if token else {}
+        headers = {**credentials, **self.headers, "connection": "close"}.items()
         lines = [f"GET {self.path} HTTP/1.1", *(f"{name}: {it}" for name, it in headers), "\r\n"]
         with socket.create_connection(("127.0.0.1", self.proxy.node.port)) as node:
             node.sendall("\r\n".join(lines).encode())

@@ -44,6 +44,9 @@ func main() {
 		all, err := db.List(ctx, key)
 		check(err)
 		fmt.Println(len(all))
+		some, err := db.ListWith(ctx, key, kvs.ListOptions{Limit: 1001})
+		check(err)
+		fmt.Println(len(some))
 	case "append":
 		_, err = kvs.Update(ctx, db, key, 0, func(text string) string { return text + "x" })
 	case "add":

@@ -33,6 +33,47 @@ try {
     console.log((await db.txn(JSON.parse(key))).succeeded);
   } else if (action === 'count') {
     console.log((await db.list(key)).size);
+    console.log((await db.list(key, { limit: 1001 })).size);
+  } else if (action === 'arguments') {
+    const db = new Client(key);
+    const version = await db.put('k', 1);
+    const signal = AbortSignal.timeout(600_000);
+    for (const call of [
+      () => db.put('k', 2, 60),
+      () => db.put('k', 2, 'EX', 60),
+      () => db.put('k', 2, { EX: 60 }),
+      () => db.put('k', 2, { ttl: '1m' }),
+      () => db.put('k', 2, signal),
+      () => db.get('k', 'default'),
+      () => db.delete('k', version),
+      () => db.cas('k', { ...version, text: '0' }, 2),
+      () => db.update('k', () => {}),
+      () => db.update('k', (n) => n + 1, { default: 0 }),
+      () => db.update('k', (n) => n + 1, undefined, 60),
+      () => db.increment('k', 5),
+      () => db.increment('k', { ttl: -1 }),
+      () => db.patch('k', '{"n": 2}'),
+      () => db.list('k', { limit: 0 }),
+      () => db.watch('k', () => {}),
+      () => db.mirror('k', { signal }),
+      () => db.lock('strong/l', { ttl: 5 }),
+      () => db.lock('strong/l', () => {}, { wait: 5 }),
+      () => db.txn({ success: [] }, { ttl: 5 }),
+      () => new Client(key, { token: 'token' }),
+      () => new Client({ urls: key }),
+      () => new Client(`${key}?timeout=1`),
+      () => new Client({ token: 'token', tokenFile: process.argv[1] }),
+    ]) {
+      await assert.rejects(async () => call(), TypeError, String(call));
+    }
+    await assert.rejects(
+      db.update('other', () => db.update('other', () => 1)),
+      /keeps updating/,
+    );
+    for (const expected of [version, version.uuid, version.timestamp, undefined]) {
+      const outcome = await db.txn({ compare: [{ key: 'k', expected }] });
+      assert.equal(outcome.succeeded, expected !== undefined);
+    }
   } else if (action === 'append') {
     await db.update(key, (text = '') => `${text}x`);
   } else if (action === 'add') {

@@ -1,5 +1,6 @@
 """Uses one part of the Python client for test_clients.py."""
 
+import asyncio
 import json
 import signal
 import sys
@@ -37,7 +38,28 @@ try:
     elif action == "txn":
         print(str(db.txn(**json.loads(key))["succeeded"]).lower())
     elif action == "count":
-        print(len(db.list(key)))
+        print(len(db.list(key)), len(db.list(key, limit=1001)), sep="\n")
+    elif action == "arguments":
+        db = kvs_client.Client(key)
+        db.put("k", {"n": 1})
+        for call in [
+            lambda: db.update("k", lambda old: old.update(n=2)),
+            lambda: db.update("k", lambda old: db.update("k", lambda same: same)),
+            lambda: db.increment("k", ttl=-1),
+            lambda: db.patch("k", '{"n": 2}'),
+            lambda: db.cas("k", db.read("k"), 2),
+            lambda: db.list("k", limit=0),
+            lambda: db.mirror("k", asyncio.sleep),
+            lambda: kvs_client.Client(f"{key}?timeout=1"),
+            lambda: kvs_client.Client(key, "token", token_file=__file__),
+        ]:
+            with suppress(TypeError, ValueError, RuntimeError):
+                sys.exit(f"line {call.__code__.co_firstlineno} returns {call()}")
+        entry = db.read("k")
+        assert entry.value == {"n": 1}
+        for expected in [entry.version, *entry.version, None, {"exists": True}]:
+            outcome = db.txn([{"key": "k", "expected": expected}])
+            assert outcome["succeeded"] == (expected is not None)
     elif action == "append":
         db.update(key, lambda text: text + "x", "")
     elif action == "add":

@@ -60,7 +60,7 @@ def test_the_types_of_a_client_and_its_example_are_right(project):
         if not (TOOLS / "mypy/bin/mypy").exists():
             skip("the types of src/clients/python", "mypy is not installed")
         mypy = TOOLS / "mypy/bin/mypy", "--strict", "--python-executable", "venv/bin/python"
-        project.run(*mypy, "swap.py", "till.py", "worker.py")
+        project.run(*mypy, "swap.py", "till.py", "worker.py", "transfer.py", "jobs.py")
         return project.run(*mypy, package / "kvs_client")
     assert f'"version": {version}' in (package / "package.json").read_text()
     tsc, types = (
@@ -131,6 +131,16 @@ def test_values_keep_their_form_and_no_update_is_lost(project, nodes):
         assert stranger.finish() == ["unauthenticated"]
 
 
+@pytest.mark.parametrize("project", ["python", "javascript"], indirect=True)
+def test_an_argument_works_or_is_refused(project):
+    with Cluster("n1", tokens=True) as cluster:
+        nodes = cluster.start()
+        program = Program(
+            nodes, project["parts"], "arguments", nodes[0].url, KVS_URL="http://[::1]:1"
+        )
+        assert program.finish() == ["ok"]
+
+
 @contextmanager
 def losing_an_answer(node):
     """Yields the URL of a proxy that passes the first write on, and hangs up."""
@@ -186,7 +196,7 @@ def test_a_mirror_shows_whole_transactions_and_outlasts_bad_values_and_tokens(pr
         node.put("/kv/app/good")
         many = json.dumps({"success": puts(f"a +ü/{n}" for n in range(1100))})
         assert run("txn", many).finish() == ["true", "ok"]
-        assert run("count", "a +ü").finish() == ["1100", "ok"]
+        assert run("count", "a +ü").finish() == ["1100", "1001", "ok"]
         file.write_text(cluster.token("read:app"))
         follower.prints(".* app/good")
 

@@ -70,6 +70,43 @@ def test_two_rate_limiters_share_one_limit_in_each_window(project, node):
         server.stop()
 
 
+@written_in("javascript")
+def test_the_rate_limiter_answers_a_burst(project, node):
+    with Proxy(node) as proxy:
+        server = Program([node], project["limiter"], PORT="0", KVS_URL=proxy.url)
+        port = int(server.prints(r"listening on \d+").split()[-1])
+        with ThreadPoolExecutor(100) as pool:
+            statuses = pool.map(lambda _: request(port, "GET", "/").status, range(100))
+        assert sorted(statuses) == [200] * 5 + [429] * 95
+        assert len(proxy.requests) <= 300
+        server.stop()
+
+
+@written_in("python")
+def test_transfers_neither_lose_nor_make_money(project, node):
+    balance = lambda name: node.get(f"/kv/strong/@bank/{name}").json()
+    for name, amount in [("alice", "100"), ("bob", "0")]:
+        node.put(f"/kv/strong/@bank/{name}", amount, "application/json")
+    transfers = [Program([node], project["transfer"]) for _ in range(5)]
+    assert sorted(it.finish() for it in transfers) == [["not enough money"]] * 2 + [["paid"]] * 3
+    assert (balance("alice"), balance("bob")) == (10, 90)
+
+
+@written_in("python")
+def test_workers_run_each_job_once_and_release_their_locks(project, node):
+    add = lambda numbers: [node.put(f"/kv/strong/jobs/{it}", f"job {it}") for it in numbers]
+    keys = lambda folder: node.get(f"/scan/strong/{folder}?consistency=quorum").json()["items"]
+    add(range(20))
+    workers = [Program([node], project["jobs"]) for _ in range(2)]
+    for worker in workers:
+        worker.prints("waiting for jobs")
+    add(range(20, 30))
+    eventually("the queue is empty", lambda: not keys("jobs"))
+    lines = [line for it in workers for line in it.stop() if line != "waiting for jobs"]
+    assert sorted(lines) == sorted(f"running job {it}" for it in range(30))
+    assert not keys("running")
+
+
 @written_in("python")
 def test_the_fixture_gives_a_test_its_own_node(project, tmp_path):
     (tmp_path / "kvs").symlink_to(binary())

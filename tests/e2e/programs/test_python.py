@@ -1,4 +1,4 @@
-"""What only the Python client has to cope with: forks and pickling."""
+"""What only the Python client has to cope with: forks, pickling and asyncio."""
 
 import json
 import os
@@ -64,6 +64,80 @@ with db.lock("strong/lock", ttl=600) as lock:
     assert lock.held and db.get("strong/lock")
 """
 
+ASYNC_LOCKS = """
+import asyncio, kvs_client
+
+db = kvs_client.AsyncClient()
+
+async def count():
+    async with db.lock("strong/async/lock", ttl=600):
+        await db.put("async/count", await db.get("async/count", 0) + 1)
+
+async def hold(is_held):
+    async with db.lock("strong/async/lock", ttl=600):
+        is_held.set()
+        await asyncio.Event().wait()
+
+async def main():
+    is_held = asyncio.Event()
+    holder = asyncio.create_task(hold(is_held))
+    await is_held.wait()
+    # These are more than any pool of threads has, and must not hold up other calls.
+    waiters = [asyncio.create_task(hold(is_held)) for _ in range(70)]
+    await asyncio.sleep(0)
+    assert await db.get("strong/async/lock")
+    for task in [*waiters, holder]:
+        task.cancel()
+        await asyncio.sleep(0)
+    await asyncio.wait([*waiters, holder])
+    await asyncio.gather(*(count() for _ in range(10)))
+    assert (await db.get("async/count"), await db.get("strong/async/lock")) == (10, None)
+
+asyncio.run(main())
+"""
+
+ASYNC_CALLS = """
+import asyncio, contextlib, inspect, kvs_client
+
+db = kvs_client.AsyncClient()
+
+async def add(count):
+    await asyncio.sleep(0)
+    return count + await db.get("aio/step")
+
+async def main():
+    await db.put("aio/step", 2)
+    async with db.watch("aio") as changes:
+        assert [(await changes.__anext__()).type for _ in range(2)] == ["put", "ready"]
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(changes.__anext__(), 0.01)
+        updates = [asyncio.create_task(db.update("aio/sum", add, 0)) for _ in range(100)]
+        await asyncio.sleep(0)
+        updates.pop(50).cancel()
+        assert sorted(await asyncio.gather(*updates)) == [*range(2, 200, 2)]
+        async for change in changes:
+            assert (change.key, change.value) == ("aio/sum", 2)
+            break
+        pair = await asyncio.gather(changes.__anext__(), changes.__anext__())
+        assert pair[0].value < pair[1].value
+    assert (await db.mirror("aio")).all() == await db.list("aio") == {"aio/step": 2, "aio/sum": 198}
+
+asyncio.run(main())
+calls = lambda it: {name: inspect.signature(call).parameters.keys() - {"cancel", "on_change"}
+    for name, call in vars(it).items() if name[0] != "_" or name == "__init__"}
+assert calls(kvs_client.AsyncClient) == calls(kvs_client.Client)
+"""
+
+ASYNC_CANCELLED = """
+import asyncio, contextlib, kvs_client
+
+async def main():
+    with contextlib.suppress(asyncio.TimeoutError):
+        await asyncio.wait_for(kvs_client.AsyncClient(retry_for=1e6).put("k", "old"), 0.5)
+
+asyncio.run(main())
+"""
+
 
 @pytest.fixture(scope="module")
 def node():
@@ -127,6 +201,19 @@ def test_an_error_gets_from_a_pool_to_its_caller(run):
 
 def test_a_forked_process_neither_holds_nor_releases_a_lock(run):
     run(LOCK)
+
+
+def test_tasks_that_wait_for_a_lock_block_nothing_and_cancelling_releases_it(run):
+    run(ASYNC_LOCKS)
+
+
+def test_asyncio_has_every_call_and_a_cancelled_wait_loses_nothing(run):
+    run(ASYNC_CALLS)
+
+
+def test_a_cancelled_call_is_not_retried(run):
+    """A thread that went on would keep the process alive."""
+    run(ASYNC_CANCELLED, "http://127.0.0.1:1")
 
 
 def test_requests_share_a_connection(run, node):

@@ -38,7 +38,8 @@ CALLS = {
     "create": Call(None, "new"),
     "update": Call(None, "new"),
     "txn": Call("old", "new"),
-    "increment": Call(None, '{"n":1}'),
+    "patch in a txn": Call(None, '{"n":1}'),
+    "increment": Call(None, "1"),
 }
 READS = ["read", "list"]
 CONDITIONAL = ["cas", "create", "update", "txn"]
@@ -103,10 +104,12 @@ class Scene:
             compare = [{"key": key, "expected": {"text": old}}]
             put = {"put": {"key": key, "text": "new"}}
             return self.call("txn", txn={"compare": compare, "success": [put]})
+        if call == "increment" and self.language == "cli":
+            return self.call("patch", value='[{"op": "increment", "path": ""}]')
         if call == "increment":
+            return self.call("increment", by=1)
+        if call == "patch in a txn":
             patch = [{"op": "increment", "path": "/n"}]
-            if self.language == "cli":
-                return self.call("patch", value=json.dumps(patch))
             return self.call("txn", txn={"success": [{"patch": {"key": key, "patch": patch}}]})
         return self.call(call, value="new")
 
@@ -243,6 +246,8 @@ def fails_once(scene, call, kind, fault, then):
             assert (result["swapped"], result["value"]) == (False, "rival")
         elif call in ("cas", "create"):
             assert result == {"swapped": True, "version": effects[0], "value": None}
+        elif call == "increment" and not is_cli:
+            assert result == 1
         elif call in ("update", "txn"):
             assert result == (after if call == "update" else not has_lost)
     scene.settles(after if effects and "undoes" not in fault else before)
@@ -433,7 +438,11 @@ def has_the_everyday_calls(scene, kind):
     assert scene.result("touch") and scene.result("expiry") is None
     old, new = scene.result("put", value="old"), scene.result("put", value="")
     assert scene.result("read") == {"value": "", "version": new}
-    assert scene.result("delete_if", expected=old) == {"swapped": False, "version": new, "value": ""}
+    assert scene.result("delete_if", expected=old) == {
+        "swapped": False,
+        "version": new,
+        "value": "",
+    }
     assert not scene.result("delete_if")["swapped"]
     deleted = scene.result("delete_if", expected=new)
     assert deleted["swapped"] and scene.result("read") is None
@@ -445,11 +454,120 @@ def has_the_everyday_calls(scene, kind):
         assert scene.result("history")[:3] == latest
 
 
-def a_watch_yields_each_change_and_says_when_it_may_have_missed_some(scene):
+def increments_and_patches_set_a_ttl_only_on_a_new_key(scene, kind):
+    scene.key = f"{kind}/{scene.key}"
+    [proxy] = scene.connect(scene.n1)
+    hours_left = lambda: round((scene.result("expiry") - time.time()) / 3600)
+    # The answer to the request that creates the key is lost.
+    proxy.inject(lambda it: it.forward() and None, lambda it: "if-none-match" in it.headers)
+    assert scene.result("increment", by=5, ttl=3600) == 5 and hours_left() == 1
+    assert scene.result("increment", by=-7, ttl=7200) == -2 and hours_left() == 1
+    scene.result("delete")
+    # A rival creates the key between the client's two requests.
+    create = lambda: scene.n1.put(f"/kv/{scene.key}?ttl=1h", "10", "application/json")
+    proxy.inject(lambda it: create() and it.forward(), lambda it: "if-none-match" in it.headers)
+    assert scene.result("increment", by=1, ttl=7200) == 11 and hours_left() == 1
+    scene.key += "/document"
+    test = {"patch": [{"op": "test", "path": "", "value": 0}], "ttl": 7200}
+    assert scene.call("patch", **test) == {"error": "precondition_failed"}
+    assert scene.result("patch", patch={"a": 1, "b": 2}, ttl=3600) == {"a": 1, "b": 2}
+    assert scene.result("patch", patch=[{"op": "remove", "path": "/a"}]) == {"b": 2}
+    assert scene.call("patch", **test) == {"error": "precondition_failed"} and hours_left() == 1
+    assert scene.call("increment", by=1) == {"error": "patch_failed"}
+
+
+def updates_of_one_key_take_turns(scene, kind):
+    scene.key = f"{kind}/{scene.key}"
+    scene.connect(scene.n1)
+    update = partial(scene.result, "update", value="x", timeout=PATIENCE)
+    with ThreadPoolExecutor(20) as pool:
+        assert {*pool.map(lambda _: len(update()), range(20))} == {*range(1, 21)}
+    assert len(scene.writes()) == 20
+    if scene.language != "rust":
+        assert update(nested=scene.key) == "x" * 20 + "nestedx"
+
+
+def a_waiting_update_keeps_its_deadline(scene):
+    [proxy] = scene.connect(scene.n1)
+    is_over = threading.Event()
+    # A large swap gets five seconds more than the timeout, and the next update's wait does not.
+    proxy.inject(lambda request: is_over.wait(PATIENCE) and request.forward())
+    update = partial(scene.call, "update", timeout=8, retry_for=0)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(update, value="x" * 37_500)
+        eventually("it has the turn", scene.writes)
+        cancelled = scene.language == "python" or update(value="y", deadline=0.1)["error"]
+        late = update(value="y")
+        is_over.set()
+    if "result" in late and len(late["result"]) == 1:
+        skip("a waiting update", "the machine was so slow that the first update timed out")
+    assert cancelled in (True, "cancelled") and late == {"error": "update_timeout"}
+    assert update(value="z")["result"].endswith("z")
+
+
+def backs_off_after_a_conflict_on_a_strong_key(scene):
+    scene.key = f"strong/{scene.key}"
+    [proxy] = scene.connect(scene.n1)
+    headers, times = {"Kvs-Node": "00000000-0000-0000-0000-000000000001"}, []
+
+    def conflict(request):
+        times.append(time.monotonic())
+        if len(times) > 40:
+            return request.forward()
+        code, status = ("precondition_failed", 412) if request.is_write else ("key_not_found", 404)
+        return Response(status, json.dumps({"code": code, "detail": ""}).encode(), headers)
+
+    proxy.lasting_fault = conflict
+    assert scene.result("update", value="x") == "x"
+    # The 20 pauses add up to 4 s on average, and practically never to less than this.
+    assert times[40] - times[0] > 0.7
+
+
+def a_full_register_fails_at_once(scene):
+    scene.key = f"strong/@{scene.key}"
+    for number in range(4):
+        assert scene.n1.put(f"/kv/{scene.key}{number}", "x" * 520_000).status == 201
+    scene.connect(scene.n1, scene.n2)
+    assert scene.call("put", value="x" * 20_000, timeout=PATIENCE) == {"error": "storage_full"}
+    assert len(scene.writes()) == 1
+
+
+def lists_versions_up_to_a_limit_and_from_the_quorum(scene):
+    folder = f"strong/@{scene.name}"
+    [proxy] = scene.connect(scene.n2)
+    put = lambda key: [key, "x", version_of(scene.n1.put(f"/kv/{key}", "x").json())]
+    rows = [put(f"{folder}/{name}") for name in "abc"]
+    assert scene.result("entries", key=folder, quorum=True, timeout=PATIENCE) == rows
+    assert scene.result("entries", key=folder, quorum=True, limit=2) == rows[:2]
+    assert all("consistency=quorum" in it.path for it in proxy.requests)
+    assert scene.call("entries", quorum=True) == {"error": "bad_request"}
+
+
+def a_watch_yields_the_values_and_then_the_changes_and_starts_again_after_a_reset(scene):
+    first, _ = scene.connect(scene.n1, scene.stranger)
+    key, change = scene.key, partial(scene.result, "watch", key=scene.name, timeout=PATIENCE)
+    before = scene.set("before", scene.n1)
+    change()
+    assert [change(), change()] == [["put", key, "before", before], ["ready", ""]]
+    large = scene.set("x" * 70_000, scene.n1)
+    assert change() == ["put", key, "x" * 70_000, large]
+    first.hang_up()
+    scene.set(None, scene.n1)
+    assert change() == ["delete", key]
+    other = version_of(scene.stranger.put(f"/kv/{key}", "other").json())
+    first.stop()
+    assert [change() for _ in range(3)] == [
+        ["reset", ""],
+        ["put", key, "other", other],
+        ["ready", ""],
+    ]
+
+
+def a_watch_of_changes_says_when_it_may_have_missed_some(scene):
     first, _ = scene.connect(scene.n1, scene.n2)
     key, change = scene.key, partial(scene.result, "watch", key=scene.name, timeout=PATIENCE)
     scene.set("before", scene.n1)
-    change()
+    change(changes_only=True)
     versions = [scene.set(value, scene.n1) for value in ["a", "b"]]
     assert change() == ["put", key, "a", versions[0]]
     first.hang_up()
@@ -506,7 +624,7 @@ def table(language):
     for fault, calls in FAULTS.items():
         thens = ["another node"] if fault == "refused" else ["same node", "another node"]
         for call, kind, then in itertools.product(calls, ["local", "strong"], thens):
-            if (language, call) != ("cli", "update"):
+            if language != "cli" or call not in ("update", "patch in a txn"):
                 yield fails_once, call, kind, fault, then
     yield swaps_by_each_expectation, "local"
     yield swaps_by_each_expectation, "strong"
@@ -523,6 +641,8 @@ def table(language):
     for kind in ["local", "strong"]:
         yield returns_to_its_first_node, kind
         yield has_the_everyday_calls, kind
+        yield increments_and_patches_set_a_ttl_only_on_a_new_key, kind
+        yield updates_of_one_key_take_turns, kind
     yield calls_that_cannot_fail_over_still_leave_a_dead_node, "in doubt"
     if language != "python":
         yield calls_that_cannot_fail_over_still_leave_a_dead_node, "local"
@@ -530,7 +650,12 @@ def table(language):
         yield (a_deadline_does_not_move_local_calls,)
     yield (uploads_slowly_but_not_to_a_frozen_node,)
     yield (takes_its_timeouts_from_its_options,)
-    yield (a_watch_yields_each_change_and_says_when_it_may_have_missed_some,)
+    yield (a_waiting_update_keeps_its_deadline,)
+    yield (backs_off_after_a_conflict_on_a_strong_key,)
+    yield (a_full_register_fails_at_once,)
+    yield (lists_versions_up_to_a_limit_and_from_the_quorum,)
+    yield (a_watch_yields_the_values_and_then_the_changes_and_starts_again_after_a_reset,)
+    yield (a_watch_of_changes_says_when_it_may_have_missed_some,)
     yield (a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404,)
     yield (a_frozen_node_does_not_use_up_a_wait_for_a_lock,)
     yield a_caller_that_gives_up_leaves_no_lock, "wait"

@@ -25,6 +25,8 @@ MINUTES = float(os.environ.get("KVS_TEST_MINUTES", "0"))
 RECOVERY_MAX = 30 if MINUTES else PATIENCE
 # Long enough for a client to have moved, if it were going to.
 MOVE_MAX = 8
+# How many updates of one key, and how many increments, a process starts at once.
+BURST = 20
 NUMBERS = itertools.count()
 
 
@@ -54,6 +56,28 @@ class Process:
         return self.result("mirror", "flags") == {"flags/a": value}
 
 
+class Cache:
+    """Keeps a copy of a prefix with a process's `watch`, as deploy/docs/CLIENTS.md describes."""
+
+    def __init__(self, process, prefix):
+        self.name, self.values = f"the cache of {process.name}", None
+        process.result("watch", prefix)
+        threading.Thread(target=self.follow, args=[process], daemon=True).start()
+
+    def follow(self, process):
+        values = {}
+        while True:
+            kind, key, *put = process.result("watch", patience=None)
+            if kind == "put":
+                values[key] = put[0]
+            elif kind == "ready":
+                self.values = values
+            elif kind == "reset":
+                values = {}
+            else:
+                values.pop(key, None)
+
+
 def each(items, action):
     with ThreadPoolExecutor(len(items)) as pool:
         return [*pool.map(action, items)]
@@ -80,8 +104,8 @@ def start(nodes, project_for):
     cluster = nodes[0].cluster
     token = cluster.token("read:", "write:", expires="7d")
 
-    def start(targets, **options):
-        callers = {it: start_caller(it, cluster, project_for, KVS_TOKEN=token) for it in LIBRARIES}
+    def start(targets, languages=LIBRARIES, **options):
+        callers = {it: start_caller(it, cluster, project_for, KVS_TOKEN=token) for it in languages}
         return [Process(*caller, targets, **options) for caller in callers.items()]
 
     return start
@@ -102,22 +126,26 @@ def test_a_member_that_is_cut_off_keeps_only_the_local_calls_that_it_has(nodes, 
     all_eventually(moved, "returns", lambda it: it.writes_to(n1) and it.result("connected"))
 
 
-def test_a_mirror_leaves_a_cut_off_member_only_for_a_better_one_and_never_a_site(nodes, start):
+def test_a_stream_leaves_a_cut_off_member_only_for_a_better_one_and_never_a_site(nodes, start):
     n1, n2, n3 = nodes
     cluster, uplink = n1.cluster, Uplink(n2)
     terms = ["site", "add", "shop", "--read", "flags", "--hub", uplink.address]
-    site = cluster.start_site("shop", cluster.kvs("--url", n2.url, "--token", cluster.admin, *terms))
+    site = cluster.start_site(
+        "shop", cluster.kvs("--url", n2.url, "--token", cluster.admin, *terms)
+    )
     site.reads("flags/a", "first")
     movers = start([n1, site, n3], timeout=30)
     also = lambda *targets: [Process(it.language, it.caller, targets, timeout=30) for it in movers]
     on_site, stuck = also(site, n3), also(n1, site)
     all_eventually(movers + on_site + stuck, "has the flag", lambda it: it.mirrors("first"))
+    caches = [Cache(it, "flags") for it in movers]
     uplink.is_cut = True
     all_eventually(on_site, "knows that it is offline", lambda it: not it.result("connected"))
     n1.cut()
     n1.put("/kv/flags/a", "only on n1")
     n3.put("/kv/flags/a", "second")
     all_eventually(movers, "moves", lambda it: it.mirrors("second"))
+    all_eventually(caches, "moves", lambda it: it.values == {"flags/a": "second"})
     time.sleep(MOVE_MAX)
     assert all(it.mirrors("second") and it.result("mirror_connected") for it in movers)
     assert all(it.mirrors("first") for it in on_site)
@@ -175,19 +203,29 @@ def behind_a_failing_proxy(_node, proxy, _chance):
 FAULTS = [restarted, frozen, cut_off, behind_a_failing_proxy]
 
 
+def outcome(process, answer):
+    code = answer.get("error")
+    # A future that is dropped cannot say how far it has come.
+    is_unknown = code == "outcome_unknown" or (code, process.language) == ("cancelled", "rust")
+    return "unknown" if is_unknown else "refused" if code else "counted"
+
+
 class Round:
     """Every kind of fault under load, and then the recovery. An update appends a unique mark."""
 
-    def __init__(self, nodes, proxies, processes, tally):
-        self.nodes, self.proxies, self.processes, self.tally = nodes, proxies, processes, tally
+    def __init__(self, nodes, proxies, start, processes, caches, tally):
+        self.nodes, self.proxies, self.start = nodes, proxies, start
+        self.processes, self.caches, self.tally = processes, caches, tally
         self.name = f"round-{next(NUMBERS)}"
         self.is_over = threading.Event()
         self.marks = {"counted": [], "unknown": [], "refused": []}
+        self.increments = {"counted": [], "unknown": [], "refused": []}
         self.holds = []
 
     def play(self, chance):
         """Returns how many seconds the recovery took."""
         jobs = [*itertools.product(self.processes, [self.count, self.count_locally, self.lock])]
+        jobs += [(None, job) for job in [self.burst, self.run_briefly, self.change_cached_key]]
         with ThreadPoolExecutor(len(jobs)) as pool:
             running = [pool.submit(self.repeat, *job) for job in jobs]
             try:
@@ -198,7 +236,10 @@ class Round:
                 self.is_over.set()
             for job in running:
                 job.result()
+        self.check_caches()
+        self.check_a_burst()
         self.check_strong_counter()
+        self.check_increments()
         self.check_holds()
         self.check_that_giving_up_leaves_no_lock()
         return recovery
@@ -219,10 +260,33 @@ class Round:
 
     def count(self, process, **limit):
         mark = str(next(NUMBERS))
-        code = process.call("update", f"strong/{self.name}", value=f"{mark} ", **limit).get("error")
-        # A future that is dropped cannot say how far it has come.
-        is_unknown = code == "outcome_unknown" or (code, process.language) == ("cancelled", "rust")
-        self.marks["unknown" if is_unknown else "refused" if code else "counted"].append(mark)
+        answer = process.call("update", f"strong/{self.name}", value=f"{mark} ", **limit)
+        self.marks[outcome(process, answer)].append(mark)
+        return answer
+
+    def increment(self, process, **limit):
+        answer = process.call("increment", f"strong/{self.name}/sum", by=1, ttl=3600, **limit)
+        self.increments[outcome(process, answer)].append(answer.get("result"))
+        return answer
+
+    def burst(self, _, **limit):
+        process = random.choice(self.processes)
+        self.tally["bursts"] += 1
+        return each([self.count, self.increment] * BURST, lambda job: job(process, **limit))
+
+    def run_briefly(self, _, **limit):
+        """A new process knows nothing of the faults, and exits as soon as its calls have ended."""
+        [process] = self.start(self.nodes, [random.choice(LIBRARIES)])
+        self.count(process, **limit)
+        self.increment(process, **limit)
+        process.caller.stop()
+        self.tally["short-lived processes"] += 1
+
+    def change_cached_key(self, _, **limit):
+        """Now and then, a value is too large for a watch of changes."""
+        value = str(next(NUMBERS)).ljust(random.choice([1, 1, 1, 70_000]))
+        call, key = random.choice(["put", "put", "delete"]), f"cached/{random.randrange(10)}"
+        random.choice(self.processes).call(call, key, value=value, **limit)
 
     def count_locally(self, process, **limit):
         process.call("update", self.name, value="x", **limit)
@@ -241,7 +305,9 @@ class Round:
         # The state has to last: a process may still be about to notice the last fault.
         since = None
         while not since or time.monotonic() < since + 3:
-            are_well = each(self.processes, lambda it: it.writes_to(first) and it.mirrors(self.name))
+            are_well = each(
+                self.processes, lambda it: it.writes_to(first) and it.mirrors(self.name)
+            )
             since = (since or time.monotonic()) if all(are_well) else None
             lagging = [it.name for it, is_well in zip(self.processes, are_well) if not is_well]
             assert (since or time.monotonic()) - began < RECOVERY_MAX, f"not recovered: {lagging}"
@@ -250,6 +316,23 @@ class Round:
         each(self.processes, lambda it: [it.result("update", key, value="x") for _ in range(5)])
         assert len(first.get(f"/kv/{key}").body) == 5 * len(self.processes)
         return since - began
+
+    def check_caches(self):
+        def stored(node):
+            page = node.get("/scan/cached?values=true").json()
+            return {it["key"]: it["text"] for it in page["items"]}
+
+        is_right = lambda cache: all(cache.values == stored(node) for node in self.nodes)
+        all_eventually(self.caches, "equals the store", is_right, RECOVERY_MAX)
+
+    def check_a_burst(self):
+        assert all("result" in answer for answer in self.burst(None))
+
+    def check_increments(self):
+        sums, unknown = self.increments["counted"], self.increments["unknown"]
+        total = self.processes[0].result("increment", f"strong/{self.name}/sum", by=0)
+        assert len({*sums}) == len(sums) and len(sums) <= total <= len(sums) + len(unknown)
+        self.tally.update({f"increments {name}": len(it) for name, it in self.increments.items()})
 
     def check_strong_counter(self):
         found = self.processes[0].result("update", f"strong/{self.name}", value="").split()
@@ -273,13 +356,14 @@ class Round:
         self.check_holds()
 
 
-def test_counters_locks_and_mirrors_under_generated_faults(nodes, start):
+def test_counters_locks_and_caches_under_generated_faults(nodes, start):
     chance, tally, recoveries = random.Random(SEED), Counter(), []
     with ExitStack() as stack:
         proxies = [stack.enter_context(Proxy(node)) for node in nodes]
         processes = start(nodes) + start(proxies)
         all_eventually(processes, "has the flag", lambda it: it.mirrors("first"))
+        caches = [Cache(it, "cached") for it in processes]
         end = time.monotonic() + MINUTES * 60
         while not recoveries or time.monotonic() < end:
-            recoveries.append(Round(nodes, proxies, processes, tally).play(chance))
+            recoveries.append(Round(nodes, proxies, start, processes, caches, tally).play(chance))
     print(f"{len(recoveries)} rounds, the slowest recovery {max(recoveries):.0f} s: {dict(tally)}")

@@ -1,8 +1,9 @@
-"""A client for kvs. Start with `Client`.
+"""A client for kvs. Start with `Client`, or with `AsyncClient` if you use asyncio.
 
 A `str` is stored as text, `bytes` as they are, and anything else as JSON. All times are in seconds.
 """
 
+from .aio import AsyncClient, AsyncWatch
 from .client import Client
 from .error import Error
 from .lock import Lock
@@ -11,6 +12,8 @@ from .value import Entry, Revision, Swap, Version
 from .watch import Change, Watch
 
 __all__ = [
+    "AsyncClient",
+    "AsyncWatch",
     "Change",
     "Client",
     "Entry",

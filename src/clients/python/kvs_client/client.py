@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import copy
 import math
 import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import wait
 from contextlib import contextmanager
 from typing import Any, TypeVar
 from urllib.parse import quote
@@ -16,8 +16,9 @@ from .lock import Lock
 from .mirror import Mirror
 from .nodes import Nodes
 from .options import Token, parse_urls
-from .retry import Kind, Request, send
+from .retry import Kind, Reply, Request, send
 from .txn import Steps, run_txn
+from .update import Update
 from .value import (
     Entry,
     Expected,
@@ -26,11 +27,11 @@ from .value import (
     Swap,
     Version,
     as_json,
+    as_patch,
     decode,
     duration,
     encode,
     entry_of,
-    exact_float,
     expectation,
     is_strong,
     revision_of,
@@ -49,8 +50,8 @@ class Client:
     version.
 
     - `url` lists the nodes, separated by commas. The default is KVS_URL.
-    - `token` defaults to KVS_TOKEN. Without one, `token_file` or KVS_TOKEN_FILE is read again for
-      each request.
+    - `token` is the access token, and `token_file` a file with it, which is read again for each
+      request. Pass at most one. The default is KVS_TOKEN, or else KVS_TOKEN_FILE.
     - `ca` is a PEM file with the CAs to trust. The default is KVS_CA, or else the system's trust
       store.
     - `timeout` is how long a node may be silent before it counts as failed. A node can take 5
@@ -71,6 +72,7 @@ class Client:
     ) -> None:
         ca = ca or os.environ.get("KVS_CA") or None
         self._nodes = Nodes(parse_urls(url), Token(token, token_file), ca, timeout, retry_for)
+        self._updates: dict[tuple[int, str], list[Update]] = {}  # by process and key, oldest first
 
     def get(self, key: str, default: Any = None) -> Any:
         """Returns the value of `key`, or `default` if it has none."""
@@ -112,16 +114,50 @@ class Client:
         """Replaces the value with `change(value)`, and returns the new value. An existing key keeps
         its expiry. A missing key gets `change(default)`, and expires after `ttl` seconds.
 
-        `change` runs again if another client writes first, but only one result is stored. If the
-        value has a number that a float would round, this raises a ValueError.
+        This client's updates of one key take turns. `change` runs again if another client writes
+        first, but only one result is stored. It must not return None. If the value has a number
+        that a float would round, this raises a ValueError.
         """
+        with Update(self, key, default, ttl) as update:
+            wait([update.turn], update.wait_max)
+            while True:
+                old = update.read()
+                with update.changing():
+                    value = change(old)
+                if update.store(value):
+                    return value
+
+    def increment(self, key: str, by: int = 1, ttl: float | None = None) -> int:
+        """Adds `by` to a JSON integer, and returns the sum. An existing key keeps its expiry. A
+        missing key counts from zero, and expires after `ttl` seconds.
+        """
+        count = self.patch(key, [{"op": "increment", "path": "", "by": by}], ttl)
+        if not isinstance(count, int):
+            raise Error("outcome_unknown", "the increment has counted, but the sum was lost")
+        return count
+
+    def patch(self, key: str, patch: Object | Steps, ttl: float | None = None) -> Any:
+        """Edits a JSON value with a dict of fields to set (None removes a field), or with a list of
+        JSON Patch operations. An existing key keeps its expiry. A missing key starts as an empty
+        dict, and expires after `ttl` seconds.
+
+        Returns the new value, or None if it exceeds 64 KiB or the first response was lost.
+        """
+        # A node would apply a TTL to an existing key too, so only a creating request has one.
+        exists, lifetime = True, duration(ttl)
         while True:
-            old = self._read(key, exact_float)
-            value = change(decode(old) if old else copy.deepcopy(default))
-            fields = encode(value, old).fields("keep" if old else duration(ttl))
-            with ignoring("precondition_failed"):
-                self._swap(key, version_of(old) if old else None, fields, "?queue=true")
-                return value
+            query = "" if exists else f"?ttl={lifetime}"
+            request = self._request("PATCH", "kv", key, query, Kind.CONDITIONAL)
+            request.body = as_patch(patch)
+            if ttl is not None:
+                request.headers["If-Match" if exists else "If-None-Match"] = "*"
+            try:
+                return self._send_write(key, request).body.get("data")
+            except Error as error:
+                is_test = ttl is None or exists == bool(error.current)
+                if error.code != "precondition_failed" or is_test:
+                    raise
+            exists = not exists
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Makes `key` expire `ttl` seconds from now, or removes its expiry if `ttl` is None. This
@@ -140,31 +176,47 @@ class Client:
             return [revision_of(one) for one in send(self._nodes, request).body["revisions"]]
         return []
 
-    def list(self, prefix: str) -> dict[str, Any]:
-        """Returns a dict of the keys under `prefix` and their values. The result is not a snapshot:
-        keys can change while they are being listed.
+    def list(
+        self, prefix: str, *, versions: bool = False, limit: int | None = None, quorum: bool = False
+    ) -> dict[str, Any]:
+        """Returns a dict of the keys under `prefix` and their values, in key order. The result is
+        not a snapshot: keys can change while they are being listed.
+
+        - `versions` returns an `Entry` for each key, as `read` does.
+        - `limit` returns only so many keys.
+        - `quorum` asks the voters instead of the node's own copy, so that the result includes every
+          acknowledged write. The prefix must be under `strong/`.
         """
-        seen = self._nodes.seen.under(prefix)
+        if limit is not None and limit < 1:
+            raise ValueError("limit must be at least 1")
+        seen, left = self._nodes.seen.under(prefix), limit or math.inf
+        path = f"/scan/{quote(prefix)}?values=true" + ("&consistency=quorum" if quorum else "")
         values: Object = {}
         page: Object = {"next": ""}
-        while "next" in page:
-            path = f"/scan/{quote(prefix)}?values=true&limit=1000&after={quote(page['next'])}"
-            request = Request("GET", path, Kind.READ, is_strong(f"{prefix}/"), seen=seen)
+        while "next" in page and left > 0:
+            query = f"&limit={min(left, 1000)}&after={quote(page['next'])}"
+            request = Request("GET", path + query, Kind.READ, is_strong(f"{prefix}/"), seen=seen)
             page = send(self._nodes, request).body
-            values.update((item["key"], decode(item)) for item in page["items"])
+            for item in page["items"]:
+                values[item["key"]] = entry_of(item) if versions else decode(item)
+            left -= len(page["items"])
         return values
 
     def txn(self, compare: Steps = (), success: Steps = (), failure: Steps = ()) -> dict[str, Any]:
         """Runs a transaction as `kvs txn --help` describes it, and returns a dict with `succeeded`
         and `results`. The transaction never runs twice, even if the client retries the request.
+
+        A comparison's `expected` can also be anything that `cas` accepts, such as `entry.version`.
         """
         return run_txn(self._nodes, compare, success, failure)
 
-    def watch(self, prefix: str) -> Watch:
-        """Returns the changes that are made to `prefix`, and to the keys under it, from now on.
-        Close the watch when you are done, or use it in a `with` block.
+    def watch(self, prefix: str, *, changes_only: bool = False) -> Watch:
+        """Yields the current values of `prefix` and the keys under it, then "ready", and then each
+        change. Close the watch when you are done, or use it in a `with` block.
+
+        `changes_only` leaves out the current values, so the watch can miss changes: see `Change`.
         """
-        return Watch(self._nodes, prefix)
+        return Watch(self._nodes, prefix, changes_only)
 
     def mirror(self, prefix: str, on_change: Callable[[Mirror], object] | None = None) -> Mirror:
         """Returns a complete copy of `prefix` and the keys under it, which a thread keeps current.
@@ -208,17 +260,26 @@ class Client:
         path = f"/{route}/{quote(key)}{query}"
         return Request(method, path, kind, is_strong(key), seen=self._nodes.seen.of([key]))
 
-    def _read(self, key: str, parse_float: Callable[[str], float] | None = None) -> Object | None:
+    def _read(
+        self,
+        key: str,
+        parse_float: Callable[[str], float] | None = None,
+        retry_for: float | None = None,
+    ) -> Object | None:
         request = self._request("GET", "kv", key, "?format=envelope", Kind.READ)
-        request.parse_float = parse_float
+        request.parse_float, request.retry_for = parse_float, retry_for
         with ignoring("key_not_found"):
             return send(self._nodes, request).body
         return None
 
     def _write(self, key: str, request: Request) -> Version | None:
+        reply = self._send_write(key, request)
+        return version_of(reply.body) if reply.body else None
+
+    def _send_write(self, key: str, request: Request) -> Reply:
         reply = send(self._nodes, request)
         self._nodes.seen.remember([key], reply.seen)
-        return version_of(reply.body) if reply.body else None
+        return reply
 
     def _swap(self, key: str, expected: Expected, change: Object, query: str) -> Version | None:
         request = self._request("POST", "cas", key, query, Kind.CONDITIONAL)

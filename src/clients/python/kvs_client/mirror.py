@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import threading
 import weakref
@@ -28,6 +29,8 @@ class Mirror:
         self, nodes: Nodes, prefix: str, on_change: Callable[[Mirror], object] | None
     ) -> None:
         check_uwsgi()
+        if inspect.iscoroutinefunction(on_change) or not (on_change is None or callable(on_change)):
+            raise TypeError("on_change must be a plain function; with asyncio, use a watch")
         self._nodes, self._prefix, self._on_change = nodes, prefix, on_change
         self._values: Object = {}
         self._position = ""  # of `_values`, once they are complete
@@ -78,10 +81,10 @@ class Mirror:
         values = self._values
         changes: dict[str, Change] = {}
         try:
-            for change in self._stream.changes():
-                if change and change.type == "reset":
+            for change in filter(None, self._stream.changes()):
+                if change.type == "reset":
                     values, changes = {}, {}
-                elif change:
+                elif change.type != "ready":
                     changes[change.key] = change
                 elif changes or values is not self._values:
                     self._publish(values, changes)
@@ -100,6 +103,7 @@ class Mirror:
                 else:
                     values.pop(key, None)
             self._values, self._position = values, self._stream.position
+            self._stream.has_started = True
         try:
             if self._on_change:
                 self._on_change(self)

@@ -13,11 +13,15 @@ def parse_urls(text: str | None) -> list[SplitResult]:
     urls = [urlsplit(one.strip().rstrip("/")) for one in text.split(",")]
     if any(url.scheme not in ("http", "https") for url in urls):
         raise ValueError(f"each URL must start with http:// or https://: {text}")
+    if any(url.query or url.fragment or "@" in url.netloc for url in urls):
+        raise ValueError("a node's URL cannot have a user name, a query or a fragment")
     return urls
 
 
 class Token:
     def __init__(self, text: str | None, file: str | os.PathLike[str] | None) -> None:
+        if text and file:
+            raise ValueError("pass either token or token_file, not both")
         if not file:
             text = text or os.environ.get("KVS_TOKEN")
         self.file = None if text else file or os.environ.get("KVS_TOKEN_FILE")

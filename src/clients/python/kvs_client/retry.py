@@ -4,8 +4,10 @@ effect."""
 from __future__ import annotations
 
 import json
+import threading
 import time
 from collections.abc import Callable
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
@@ -21,6 +23,8 @@ PAUSE = 0.1
 UPLOAD_BYTES_PER_SECOND = 10_000
 # The voters give every attempt of a strong write the same one of these answers.
 FINAL = ("precondition_failed", "patch_failed", "not_json")
+# Once this event is set, the call that runs in this context starts no further attempt.
+CANCELLED = ContextVar("CANCELLED", default=threading.Event())
 
 
 class Kind(Enum):
@@ -37,6 +41,7 @@ class Request:
     is_strong: bool
     body: Body | None = None
     seen: Tokens = field(default_factory=dict)  # the writes that the node must have
+    headers: dict[str, str] = field(default_factory=dict)
     parse_float: Callable[[str], float] | None = None
     # These two replace the client's settings.
     timeout: float | None = None
@@ -51,8 +56,11 @@ class Reply(NamedTuple):
 
 def send(nodes: Nodes, request: Request) -> Reply:
     """Repeats a request until a node answers, as far as that is safe."""
+    if CANCELLED.get().is_set():
+        raise Error("cancelled", "the call was cancelled")
     kind, is_strong = request.kind, request.is_strong
-    deadline = time.monotonic() + (request.retry_for or nodes.retry_for)
+    retry_for = nodes.retry_for if request.retry_for is None else request.retry_for
+    deadline = time.monotonic() + retry_for
     uuid = "" if kind is Kind.READ else uuid7()
     node, in_doubt, is_redated = nodes.current(is_strong), False, False
     while True:
@@ -83,9 +91,8 @@ def send(nodes: Nodes, request: Request) -> Reply:
             if error.code != "not_seen_yet":
                 nodes.leave(node, is_strong)
             node = nodes.after(node)
-        if is_over:
+        if is_over or CANCELLED.get().wait(PAUSE):
             break
-        time.sleep(PAUSE)
     is_settled = error.code == "key_not_found" or (is_strong and error.code in FINAL)
     if in_doubt and not is_settled:
         raise Error("outcome_unknown", f"the write may have taken effect ({error})") from error
@@ -105,6 +112,7 @@ def _attempt(nodes: Nodes, node: int, request: Request, uuid: str, in_doubt: boo
                 error._in_doubt = False
                 raise
     headers = {
+        **request.headers,
         "Content-Type": content_type,
         "Idempotency-Key": uuid,
         "Kvs-Retry": "true" if in_doubt else "",

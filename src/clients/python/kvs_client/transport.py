@@ -83,7 +83,9 @@ class Endpoint:
             return self._from_proxy(response.status)
         error.current, error._fresh_uuid = problem.get("current"), problem.get("fresh_uuid")
         error._status, error._seen = response.status, response.headers.get("Kvs-Seen")
-        error._is_temporary = response.status in (408, 429, 502, 503, 504)
+        # Unlike a full disk, a full register is full on every node.
+        is_final = error.code == "storage_full" and "Retry-After" not in response.headers
+        error._is_temporary = response.status in (408, 429, 502, 503, 504) and not is_final
         error._in_doubt = response.status in (500, 502, 504) and error.code != "not_seen_yet"
         return error
 

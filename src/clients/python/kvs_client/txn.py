@@ -8,13 +8,13 @@ from typing import Any
 from .error import Error
 from .nodes import Nodes
 from .retry import Kind, Request, send
-from .value import Object, as_json, is_strong
+from .value import Object, as_json, expectation, is_strong
 
 Steps = Sequence[Mapping[str, Any]]
 
 
 def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) -> Object:
-    operations = [*success, *failure]
+    compare, operations = [*map(_comparison, compare)], [*success, *failure]
     keys = [one.get("key", "") for one in compare] + _keys(operations)
     kind = Kind.READ if all("get" in one for one in operations) else Kind.CONDITIONAL
     body = as_json({"compare": compare, "success": success, "failure": failure})
@@ -27,6 +27,12 @@ def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) -> Obj
     if reply.in_doubt and not request.is_strong and not has_succeeded:
         raise Error("outcome_unknown", "an earlier attempt of the transaction may have succeeded")
     return reply.body
+
+
+def _comparison(fields: Mapping[str, Any]) -> Mapping[str, Any]:
+    if isinstance(fields.get("expected", {}), Mapping):
+        return fields
+    return {**fields, "expected": expectation(fields["expected"])}
 
 
 def _keys(operations: Iterable[Mapping[str, Any]]) -> list[str]:

@@ -79,6 +79,13 @@ def as_json(value: Any) -> Body:
     return Body(json.dumps(value, allow_nan=False, ensure_ascii=False).encode(), "application/json")
 
 
+def as_patch(patch: Any) -> Body:
+    if not isinstance(patch, (dict, list)):
+        raise TypeError("a patch is a dict of fields to set, or a list of operations")
+    form = "merge" if isinstance(patch, dict) else "json"
+    return Body(as_json(patch).data, f"application/{form}-patch+json")
+
+
 def _check_structure(value: Any, depth: int) -> None:
     if isinstance(value, dict):
         if not all(isinstance(name, str) for name in value):
@@ -141,10 +148,14 @@ def expectation(expected: Expected) -> Object:
         return {"uuid": str(expected)}
     if isinstance(expected, int):
         return {"timestamp": expected}
-    return {"uuid": expected.uuid, "timestamp": expected.timestamp}
+    if isinstance(expected, Version):
+        return {"uuid": expected.uuid, "timestamp": expected.timestamp}
+    raise TypeError("expect a version such as entry.version, a uuid, a timestamp, or None")
 
 
 def duration(seconds: float | None) -> str | None:
+    if seconds is not None and not seconds >= 0.001:
+        raise ValueError("a ttl must be at least a millisecond; for no expiry, pass None")
     return None if seconds is None else f"{round(seconds * 1000)}ms"
 
 

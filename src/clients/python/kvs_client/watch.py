@@ -19,18 +19,23 @@ from .transport import parse_events
 from .value import Version, decode, version_of
 
 SILENCE_MAX = 7  # a node that misses two heartbeats counts as dead
+TYPES = ("put", "delete", "expire", "reset", "ready")
 
 
 @dataclass(frozen=True)
 class Change:
-    """Only a "put" has a value and a version. If the value exceeds 64 KiB or is no longer stored,
-    `value` is None and `omitted` is true.
+    """Only a "put" has a value and a version.
 
-    After a "reset", changes may have been missed, for example because the watch has failed over to
-    another node. Read the keys again.
+    "ready" says that the puts so far were all the current values. "reset" says to forget all
+    values, for example because the watch has failed over to another node. The current values and
+    another "ready" follow.
+
+    A watch with `changes_only` yields no "ready", and its "reset" says that it may have missed
+    changes. It also omits values that exceed 64 KiB or are no longer stored. `value` is then None,
+    and `omitted` is true.
     """
 
-    type: Literal["put", "delete", "expire", "reset"]
+    type: Literal["put", "delete", "expire", "reset", "ready"]
     key: str = ""
     value: Any = None
     version: Version | None = None
@@ -42,24 +47,40 @@ class Watch:
     token, is raised. If the token comes from a file, the watch waits for a new token instead.
     """
 
-    def __init__(self, nodes: Nodes, prefix: str) -> None:
-        self._stream = Stream(nodes, prefix, is_mirror=False)
+    def __init__(self, nodes: Nodes, prefix: str, changes_only: bool) -> None:
+        self._stream = Stream(nodes, prefix, is_mirror=not changes_only)
         self._changes = self._stream.changes()
         self._pid = os.getpid()
+        self._is_new, self._is_ready = not changes_only, False
         next(self._changes)
+        self._stream.has_started = True
 
     def __iter__(self) -> Watch:
         return self
 
     def __next__(self) -> Change:
+        while not self._stream.is_closed:
+            if change := self._poll():
+                return change
+        raise StopIteration
+
+    def _poll(self) -> Change | None:
+        """Waits for the node's next message, and returns None unless that is for the caller."""
         if self._pid != os.getpid():
             raise RuntimeError("processes cannot share a kvs watch; create it after the fork")
-        while not self._stream.is_closed:
-            if change := next(filter(None, self._changes), None):
-                return change
+        try:
+            change = next(self._changes)
+        except StopIteration:
             # An exception, such as a KeyboardInterrupt, has ended the generator.
             self._changes = self._stream.changes()
-        raise StopIteration
+            return None
+        # A node begins with a reset, and sends "ready" after every commit.
+        if not change or {"reset": self._is_new, "ready": self._is_ready}.get(change.type):
+            return None
+        self._is_new = False
+        if change.type in ("reset", "ready"):
+            self._is_ready = change.type == "ready"
+        return change
 
     def close(self) -> None:
         """Closes the watch. Another thread or a signal handler may call this. An iteration that is
@@ -84,11 +105,11 @@ class Stream:
         self.position = position  # the id of the last event
         self.is_live = False  # whether the current connection has been ready
         self.is_closed = False
-        # Until the stream has been ready once, it gives up like any other call.
-        self._was_ready = bool(position)
+        # Until the call that has created the stream returns, it gives up like any other call.
+        self.has_started = bool(position)
 
     def changes(self) -> Generator[Change | None, None, None]:
-        """Also yields None whenever a mirror has whole transactions, or once a watch has begun."""
+        """Yields None for any other message, such as the first of a connection."""
         nodes = self._nodes
         deadline = time.monotonic() + nodes.retry_for
         self.node = nodes.best_for_watch(self.node)
@@ -96,18 +117,14 @@ class Stream:
             self.is_live = False
             try:
                 for event in self._events(self.node):
-                    self.position, name = event.get("id", self.position), event.get("event")
+                    self.position, name = event.get("id", self.position), event.get("event", "")
                     self.is_live |= name == "ready" or not self._is_mirror
-                    if name in ("put", "delete", "expire", "reset"):
-                        yield _change(name, json.loads(event["data"]))
-                    elif name == "ready" or not (self._is_mirror or self._was_ready):
-                        self._was_ready = True
-                        yield None
+                    yield _change(name, json.loads(event["data"])) if name in TYPES else None
                 continue
             except Error as error:
                 has_worked, self.is_live = self.is_live, False
                 is_retried = error._is_temporary and time.monotonic() < deadline
-                if not (nodes.may_pass(error) if self._was_ready else is_retried):
+                if not (nodes.may_pass(error) if self.has_started else is_retried):
                     raise
                 if not error._is_temporary:
                     LOG.warning("a kvs watch is interrupted: %s", error)

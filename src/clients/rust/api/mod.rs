@@ -664,6 +664,20 @@ pub struct Health {
     pub replication: Option<Replication>,
 }
 
+impl Health {
+    /// Whether a watch may move to the node. Releases before 0.3.0 are assumed to have caught up.
+    #[must_use]
+    pub fn is_current(&self) -> bool {
+        self.unready.is_none() && self.replication.is_none_or(|it| it.caught_up)
+    }
+
+    /// Whether a watch should leave the node. A site is meant to work offline.
+    #[must_use]
+    pub fn is_behind(&self) -> bool {
+        self.unready.is_some() || self.replication.is_some_and(|it| !it.site && !it.connected)
+    }
+}
+
 /// Whether a node is receiving the writes of the other nodes.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a field of the response")]
