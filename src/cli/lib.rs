@@ -60,7 +60,7 @@ Examples:
   kvs cas app/name new --expect-value hello  write only if the value is still `hello`
   kvs put app/limits @limits.json            store a file
   kvs ls app                                 list one level under app/ (`scan` lists all levels)
-  kvs watch app                              stream changes under app/
+  kvs watch app                              follow the keys under app/
   kvs lock strong/nightly -- ./nightly.sh    run a command on one host of the cluster at a time
   kvs history app/name                       list earlier values (undo with --restore UUID)
   kvs txn changes.json                       change several keys atomically
@@ -178,7 +178,7 @@ enum Command {
     },
     /// Run a command while holding a lock
     Lock(lock::Lock),
-    /// Stream changes to a key and to the keys under it
+    /// Print the values of a key and the keys under it, and then each change
     #[command(after_help = watch::AFTER_HELP)]
     Watch {
         #[command(flatten)]
@@ -187,6 +187,9 @@ enum Command {
         /// header
         #[arg(long, value_name = "POSITION")]
         since: Option<String>,
+        /// Leave out the current values, also after a `reset`, and values of over 64 KiB
+        #[arg(long)]
+        changes_only: bool,
     },
     /// Wait until a key exists, changes or is removed
     Wait(wait::WaitFor),
@@ -444,8 +447,8 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Ls { under, consistency } => {
             block_on(listing::ls(&open()?, &under.prefix, &consistency, out))
         }
-        Command::Watch { under, since } => {
-            block_on(watch::watch(&open()?, &under.prefix, since, out))
+        Command::Watch { under, since, changes_only } => {
+            block_on(watch::watch(&open()?, &under.prefix, since, changes_only, out))
         }
         Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
         Command::Lock(command) => block_on(lock::lock(&open()?, &command, arguments.output)),

@@ -14,15 +14,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use reqwest::header::{CONTENT_TYPE, HeaderMap, TRANSFER_ENCODING};
+use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, TRANSFER_ENCODING};
 use reqwest::{Method, Response};
 
 pub(crate) use self::options::ClientOptions;
+use self::options::Token;
 use self::rejection::read_rejection;
 pub(crate) use self::request::NodeRequest;
 use super::error::{CliError, ErrorResponse, Result};
 use super::output::{self, Output};
 use kvs_client::Error;
+use kvs_client::api::Health;
 use kvs_client::transport::Endpoint;
 pub(crate) use kvs_client::transport::{header_text, key_path, prefix_path, query_value};
 use kvs_core::model::ContentType;
@@ -39,7 +41,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct Client {
     /// There is at least one.
     nodes: Vec<Endpoint>,
-    authorization: HeaderMap,
+    token: Option<Arc<Token>>,
+    /// Whether a node has accepted the token for any request.
+    was_admitted: Arc<AtomicBool>,
     /// The index of the node in use.
     current: Arc<AtomicUsize>,
     /// Whether that node has responded.
@@ -52,13 +56,14 @@ impl Client {
     /// Validates the options and creates a client. Does not connect yet.
     pub(crate) fn open(connection: &ClientOptions) -> Result<Self> {
         let urls = connection.urls()?;
-        let authorization = connection.authorization()?.into_iter().collect();
+        let token = connection.token()?.map(Arc::new);
         // Treat an empty `KVS_CA` as unset.
         let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
         let nodes = trust::endpoints(&urls, ca.as_deref())?;
         Ok(Self {
             nodes,
-            authorization,
+            token,
+            was_admitted: Arc::default(),
             current: Arc::default(),
             has_responded: Arc::default(),
             ca,
@@ -171,8 +176,35 @@ impl Client {
 
     async fn send_once(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
         let node = self.node();
-        let request = request.build(node).headers(self.authorization.clone());
-        node.send(request, wait_max).await.map_err(|error| self.explain(error, String::new))
+        let mut request = request.build(node);
+        if let Some(token) = &self.token {
+            request = request.header(AUTHORIZATION, token.header());
+        }
+        let response = node.send(request, wait_max).await;
+        let response = response.map_err(|error| self.explain(error, String::new));
+        let status = response.as_ref().err().map(CliError::status);
+        self.was_admitted.fetch_or(matches!(status, None | Some(Some(404 | 412))), Relaxed);
+        response
+    }
+
+    /// Returns once the node in use may be stale and another is not, and moves on to that one.
+    pub(crate) async fn leave_stale_node(&self) {
+        let health = async |node: &Endpoint| -> Option<Health> {
+            let request = node.request(Method::GET, "/health/readable");
+            let (response, mut body) = (node.send(request, PROBE_TIMEOUT).await.ok()?, Vec::new());
+            node.read(response, PROBE_TIMEOUT, &mut body).await.ok()?;
+            node.parse(&body).ok()
+        };
+        loop {
+            tokio::time::sleep(PROBE_TIMEOUT).await;
+            if self.nodes.len() > 1 && health(self.node()).await.is_some_and(|it| it.is_behind()) {
+                for (index, node) in self.nodes.iter().enumerate() {
+                    if health(node).await.is_some_and(|it| it.is_current()) {
+                        return self.current.store(index, Relaxed);
+                    }
+                }
+            }
+        }
     }
 
     /// Sends a request and returns the whole response body.
@@ -272,8 +304,13 @@ impl Client {
         let is_in_doubt = error.is_in_doubt();
         match error {
             Error::Rejected(it) => {
-                let read =
+                let mut read =
                     read_rejection(it.status, it.retry_after, it.challenge.as_deref(), it.body);
+                // A command that is under way waits for a new token in its file.
+                let can_change = self.token.as_ref().is_some_and(|it| it.can_change());
+                if it.status == 401 && can_change && self.was_admitted.load(Relaxed) {
+                    read.retry_after = Some(retry::PAUSE_MAX);
+                }
                 CliError::Rejected(Box::new(ErrorResponse { is_in_doubt, ..read }))
             }
             Error::Tls { ref url, error: ref cause } => {

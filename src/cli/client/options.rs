@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
-use reqwest::header::{AUTHORIZATION, HeaderName, HeaderValue};
+use parking_lot::Mutex;
+use reqwest::header::HeaderValue;
 use rustix::fs::{Access, access};
 
 use crate::error::{CliError, Result};
@@ -37,7 +38,8 @@ pub(crate) struct ClientOptions {
     /// --token-file
     #[arg(long, global = true, value_name = "TOKEN")]
     pub token: Option<String>,
-    /// Read the access token from a file. Can also be set with `KVS_TOKEN_FILE`
+    /// Read the access token from a file, again for each request. Can also be set with
+    /// `KVS_TOKEN_FILE`
     #[arg(long, global = true, value_name = "FILE", conflicts_with = "token")]
     pub token_file: Option<PathBuf>,
 }
@@ -75,25 +77,52 @@ impl ClientOptions {
         Ok(Self { url, ..self.clone() })
     }
 
-    /// Builds the `Authorization` header. Options take precedence over environment variables.
-    pub(super) fn authorization(&self) -> Result<Option<(HeaderName, HeaderValue)>> {
-        let token = match (&self.token, &self.token_file) {
-            (None, None) => match (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE")) {
-                (Some(token), _) => token.to_string_lossy().into_owned(),
-                (None, Some(path)) => read_token_file(Path::new(&path))?,
-                (None, None) => return Ok(None),
-            },
-            (Some(token), _) => token.clone(),
-            (None, Some(path)) => read_token_file(path)?,
+    /// Finds the token. Options take precedence over environment variables.
+    pub(super) fn token(&self) -> Result<Option<Token>> {
+        let (text, file) = match (&self.token, &self.token_file) {
+            (None, None) => (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE").map(PathBuf::from)),
+            (text, file) => (text.as_ref().map(OsString::from), file.clone()),
         };
-        if token.trim().is_empty() {
-            return Err(CliError::usage("the token is empty; create one with `kvs token new`"));
-        }
-        let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
-            .map_err(|_| CliError::usage("the token contains invalid characters"))?;
-        value.set_sensitive(true);
-        Ok(Some((AUTHORIZATION, value)))
+        let (header, file) = match (text, file) {
+            (Some(text), _) => (bearer(&text.to_string_lossy())?, None),
+            (None, Some(file)) => (read_token_file(&file)?, Some(file)),
+            (None, None) => return Ok(None),
+        };
+        // A pipe can only be read once.
+        Ok(Some(Token { header: header.into(), file: file.filter(|file| file.is_file()) }))
     }
+}
+
+/// The latest access token.
+#[derive(Debug)]
+pub(super) struct Token {
+    header: Mutex<HeaderValue>,
+    file: Option<PathBuf>,
+}
+
+impl Token {
+    pub(super) fn can_change(&self) -> bool {
+        self.file.is_some()
+    }
+
+    /// Returns the value of the `Authorization` header.
+    pub(super) fn header(&self) -> HeaderValue {
+        // The file may be empty or missing for a moment while it is replaced.
+        if let Some(Ok(header)) = self.file.as_deref().map(read_token_file) {
+            *self.header.lock() = header;
+        }
+        self.header.lock().clone()
+    }
+}
+
+fn bearer(token: &str) -> Result<HeaderValue> {
+    if token.trim().is_empty() {
+        return Err(CliError::usage("the token is empty; create one with `kvs token new`"));
+    }
+    let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
+        .map_err(|_| CliError::usage("the token contains invalid characters"))?;
+    value.set_sensitive(true);
+    Ok(value)
 }
 
 /// Reads an environment variable, treating an empty one as unset.
@@ -101,8 +130,8 @@ fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 
-fn read_token_file(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path).map_err(CliError::file("read", path))
+fn read_token_file(path: &Path) -> Result<HeaderValue> {
+    bearer(&std::fs::read_to_string(path).map_err(CliError::file("read", path))?)
 }
 
 fn check_url(text: &str) -> Result<String> {

@@ -20,7 +20,7 @@ pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(1);
 /// that a wrong URL fails immediately.
 pub(crate) fn retry_after(error: &CliError, reached: bool, wait: Duration) -> Option<Duration> {
     match error {
-        CliError::Rejected(rejection) if matches!(rejection.status, 429 | 503) => {
+        CliError::Rejected(rejection) if matches!(rejection.status, 401 | 429 | 503) => {
             rejection.retry_after
         }
         CliError::Transport { error, .. } => match **error {

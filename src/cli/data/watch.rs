@@ -11,7 +11,7 @@ use crate::note;
 use crate::output::envelope::{EnvelopeExt, Keyed, preview_chars};
 use crate::output::{Output, printable};
 use kvs_client::api::{Envelope, WATCH_SILENCE_MAX};
-use kvs_client::transport::EventParser;
+use kvs_client::transport::{EventParser, Markers};
 use kvs_core::model::Prefix;
 
 /// How much of a value to show in a line.
@@ -22,10 +22,12 @@ Examples:
   kvs watch app
   kvs -o json watch flags | while read -r event; do ./reload; done
 
-If the connection drops or the node restarts, the watch resumes where it left off. If --url lists
-several nodes, the watch fails over when its node has been silent for 7 s. If the watch may have
-missed changes, for example after a failover, it prints `reset`, and you should read the keys again
-with `kvs scan`. With -o json, each line includes a `position` that you can pass to --since.";
+The watch prints a `put` for each current value, then `ready`, and then each change. If the
+connection drops or the node restarts, the watch resumes where it left off. If --url lists several
+nodes, the watch fails over when its node has been silent for 7 s, or is cut off from the others.
+If it cannot resume, it prints `reset`, and starts again with the current values. With
+--changes-only, `reset` means that changes may have been missed. With -o json, each line includes a
+`position` that you can pass to --since.";
 
 /// One line of `-o json` output.
 #[derive(Serialize)]
@@ -40,19 +42,30 @@ pub(crate) async fn watch(
     client: &Client,
     prefix: &Prefix,
     mut position: Option<String>,
+    changes_only: bool,
     out: &mut Output<'_>,
 ) -> Result {
+    let path = prefix_path("watch", prefix) + if changes_only { "" } else { "?mirror=true" };
+    let mut markers = Markers::new(!changes_only && position.is_none());
     let mut reached = false;
     let mut wait = RETRY_WAIT;
     loop {
         let before = position.clone();
-        let ended = follow(client, prefix, &mut position, out).await;
+        let ended = tokio::select! {
+            biased;
+            () = client.leave_stale_node() => {
+                reached = true;
+                continue;
+            }
+            ended = follow(client, &path, &mut position, &mut markers, out) => ended,
+        };
         if position != before {
             reached = true;
             wait = RETRY_WAIT;
         }
         // A watch resumed with --since can be connected without its position moving.
-        reached |= ended.as_ref().err().is_none_or(|error| error.code() == "cut");
+        reached |=
+            ended.as_ref().err().is_none_or(|error| matches!(error.code(), "cut" | "syncing"));
         let (reason, pause) = match ended {
             // The node is shutting down and may be restarted.
             Ok(()) => ("the node closed the stream".to_owned(), wait),
@@ -72,11 +85,12 @@ pub(crate) async fn watch(
 /// Prints the events from one connection, updating `position` along the way.
 async fn follow(
     client: &Client,
-    prefix: &Prefix,
+    path: &str,
     position: &mut Option<String>,
+    markers: &mut Markers,
     out: &mut Output<'_>,
 ) -> Result {
-    let mut request = NodeRequest::get(&prefix_path("watch", prefix));
+    let mut request = NodeRequest::get(path);
     if let Some(position) = position {
         request = request.header(HeaderName::from_static("last-event-id"), position.as_str());
     }
@@ -84,7 +98,7 @@ async fn follow(
     let mut parser = EventParser::default();
     while let Some(chunk) = client.events(&mut response, WATCH_SILENCE_MAX).await? {
         for event in parser.push(&chunk).map_err(|why| client.bad_response(why))? {
-            if !event.name.is_empty() {
+            if markers.shows(&event) {
                 show(client, &event.name, &event.data, &event.id, out)?;
                 out.flush()?;
             }
@@ -100,8 +114,10 @@ fn show(client: &Client, event: &str, data: &str, position: &str, out: &mut Outp
         let line = serde_json::to_vec(&EventLine { event, position, data });
         return out.json(&line.unwrap_or_default());
     }
-    if event == "reset" {
-        return out.line("reset       some changes were missed; read the keys again");
+    match event {
+        "reset" => return out.line("reset       changes may have been missed"),
+        "ready" => return out.line("ready"),
+        _ => {}
     }
     let Keyed { key } = client.parse(data.as_bytes())?;
     let mut line = format!("{event:<10}  {key}");

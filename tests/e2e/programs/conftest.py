@@ -10,6 +10,7 @@ def pytest_collection_modifyitems(items):
     for item in items:
         parameters = item.callspec.params if hasattr(item, "callspec") else {}
         language = parameters.get("language") or parameters.get("project", "python")
+        language = "cli" if item.path.name == "test_command_line.py" else language
         is_for_all = item.path.name == "test_together.py"
         item.add_marker(pytest.mark.xdist_group("all" if is_for_all else language))
 

@@ -40,6 +40,7 @@ async fn ls_shows_names_and_del_takes_a_prefix() {
 async fn watch_resumes_after_the_node_restarts() {
     let testbed = Testbed::alone().set("http.listen", free_port().to_string());
     let node = testbed.node("n1", &[]).await;
+    node.client.put("/kv/app/a", "1").await.expect(201);
     let mut watch = start(&node, &["-o", "json", "watch", "app"]);
     let output = ChildStdout::from_std(watch.stdout.take().unwrap()).unwrap();
     let mut lines = BufReader::new(output).lines();
@@ -47,10 +48,8 @@ async fn watch_resumes_after_the_node_restarts() {
         let line = tokio::time::timeout(SOON, lines.next_line()).await.expect("in time");
         serde_json::from_str(&line.unwrap().expect("another line")).unwrap()
     };
-    node.client.gauge_reaches("kvs_watchers", 1).await;
-    node.client.put("/kv/app/a", "1").await.expect(201);
-    // Only now is the command sure to have a position to resume from.
     let first = next().await;
+    assert_eq!(next().await["event"], "ready");
     node.client.put("/kv/other", "1").await.expect(201);
     let node = node.kill_and_restart().await;
     node.client.put_json("/kv/app/b", "2").await.expect(201);

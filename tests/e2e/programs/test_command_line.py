@@ -1,0 +1,69 @@
+"""The commands that run for long behave as the libraries do."""
+
+import pytest
+from callers import Program
+from rig import Cluster, eventually
+
+
+@pytest.fixture
+def nodes():
+    with Cluster("n1", "n2", "n3", tokens=True) as cluster:
+        yield cluster.start()
+
+
+def kvs(nodes, *arguments, **variables):
+    return Program(nodes, [nodes[0].cluster.binary], *arguments, KVS_CA="", **variables)
+
+
+def test_a_watch_and_a_lock_outlast_their_token(nodes):
+    node, cluster = nodes[0], nodes[0].cluster
+    file, new_token = cluster.home / "token", lambda: cluster.token("read:", "write:")
+    revoke = lambda it: cluster.kvs(
+        "--url", node.url, "--token", cluster.admin, "token", "revoke", it
+    )
+    file.write_text(first := new_token())
+    variables = {"KVS_TOKEN": "", "KVS_TOKEN_FILE": str(file)}
+    watch = kvs([node], "watch", "app", **variables)
+    job = "echo held; until test -e done; do sleep 0.1; done"
+    lock = kvs([node], "lock", "strong/l", "--", "sh", "-c", job, **variables)
+    watch.prints("ready")
+    lock.prints("held")
+    file.write_text(second := new_token())
+    revoke(first)
+    version = lambda: node.get("/kv/strong/l").headers.get("kvs-timestamp")
+    before = version()
+    eventually("the lock is renewed", lambda: version() not in (before, None))
+    (cluster.home / "done").touch()
+    lock.finish()
+    # This time, the new token comes late.
+    revoke(second)
+    node.put("/kv/app/a", "new")
+    eventually("it is refused", lambda: "401" in node.get("/metrics").body.decode())
+    file.write_text(new_token())
+    watch.prints("put +app/a +new")
+
+
+def test_a_watch_leaves_a_member_that_is_cut_off(nodes):
+    first, second, _ = nodes
+    first.put("/kv/flags/a", "on")
+    second.reads("flags/a", "on")
+    watch, changes = kvs(nodes, "watch", "flags"), kvs(nodes, "watch", "flags", "--changes-only")
+    watch.prints("ready")
+    eventually("both watch", lambda: "kvs_watchers 2" in first.get("/metrics").body.decode())
+    first.cut()
+    second.put("/kv/flags/a", "off")
+    events = lambda it: [" ".join(line.split()[:3]) for line in it.lines()]
+    reset = "reset changes may"
+    expected = ["put flags/a on", "ready", reset, "put flags/a off", "ready"]
+    eventually("they move", lambda: (events(watch), events(changes)) == (expected, [reset]))
+
+
+def test_a_member_that_is_catching_up_takes_a_strong_put():
+    with Cluster("n1", "n2", "n3", settings={"sync.catch_up_wait": "1h"}) as cluster:
+        first, _, last = cluster.start()
+        last.stop()
+        first.stop()
+        first.start()
+        eventually("it is up", lambda: first.get("/kv/strong/k").status == 404)
+        cluster.kvs("--url", first.url, "put", "strong/k", "new")
+        assert not first.is_ready()
