@@ -52,6 +52,8 @@ pub struct Surroundings {
     pub environment: Vec<(String, String)>,
     /// Detect readiness from the log instead of stdout.
     pub ready_in_log: bool,
+    /// Starting the node does not wait until it has caught up.
+    pub stays_behind: bool,
 }
 
 impl Surroundings {
@@ -308,8 +310,11 @@ impl Node {
         let log = self.log();
         let log = log.get(logged..).unwrap_or_default();
         let may_sync = self.place.has_seeds() || self.place.join.is_some();
-        if self.place.surroundings.ready_in_log || (may_sync && !log.contains("catching up")) {
-            let found = log.split_once("listening http=");
+        let Surroundings { ready_in_log, stays_behind, .. } = self.place.surroundings;
+        if ready_in_log || stays_behind || may_sync {
+            let catches_up = log.contains("catching up") && !stays_behind;
+            let awaited = if catches_up { "ready http=" } else { "listening http=" };
+            let found = log.split_once(awaited);
             if let Some((rest, _)) = found.and_then(|(_, rest)| rest.split_once('\n')) {
                 return Ok(format!("http={rest}"));
             }

@@ -26,7 +26,7 @@ async fn the_command_line_passes_over_a_member_that_is_catching_up() {
     increment(n2.url()).expect(0);
     // It waits six minutes for n3.
     n1.place.set("sync.catch_up_wait", "1h");
-    n1.place.surround(Surroundings { ready_in_log: true, ..Surroundings::default() });
+    n1.place.surround(Surroundings { stays_behind: true, ..Surroundings::default() });
     let mut n1 = n1.restart().await;
     n1.client.get("/health/ready").await.refused(503, "syncing");
     let status = on(&n1, &["status"]).text();
