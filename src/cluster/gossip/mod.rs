@@ -191,8 +191,8 @@ impl Driver {
             return self.drop_datagram(error.reason(), *from, &"it is too large");
         }
         let keys = Arc::clone(&self.io.keys.borrow());
-        let plain = match keys.open(sealed) {
-            Ok(plain) => plain,
+        let (plain, seal) = match keys.open(sealed) {
+            Ok(opened) => opened,
             Err(error) => {
                 if error == SealError::UnknownKey {
                     // If this fails, the sender's next datagram triggers another reply.
@@ -208,8 +208,9 @@ impl Driver {
             self.machine.heard_at(self.now(), at.to_canonical());
         }
         match self.machine.handle_datagram(self.now(), &plain) {
-            // A reply is sealed only once, so that it is no larger than what it answers.
-            Ok(Some(reply)) => self.send(keys.seals(false), *from, *at, &reply),
+            // A reply is sealed only once, so that it is no larger than what it answers. During a
+            // rotation, the sender may have no other key than the one that it has used.
+            Ok(Some(reply)) => self.send(std::iter::once(seal), *from, *at, &reply),
             Ok(None) => {}
             Err(error) => self.drop_datagram(error.reason(), *from, &error),
         }

@@ -141,13 +141,14 @@ impl Keyring {
         self.0.iter().take(if alone { usize::MAX } else { 1 })
     }
 
-    /// Opens a datagram sealed with any key in the ring.
+    /// Opens a datagram sealed with any key in the ring, and also returns that key.
     ///
     /// # Errors
     /// See [`Seal::open`].
-    pub fn open(&self, sealed: &[u8]) -> Result<Vec<u8>, SealError> {
-        let unknown = Err(SealError::UnknownKey);
-        self.0.iter().map(|seal| seal.open(sealed)).find(|o| *o != unknown).unwrap_or(unknown)
+    pub fn open(&self, sealed: &[u8]) -> Result<(Vec<u8>, &Seal), SealError> {
+        let mut tried = self.0.iter().map(|seal| Ok((seal.open(sealed)?, seal)));
+        let known = tried.find(|opened| !matches!(opened, Err(SealError::UnknownKey)));
+        known.unwrap_or(Err(SealError::UnknownKey))
     }
 }
 
@@ -195,12 +196,12 @@ mod tests {
         let sealed = |alone| ring.seals(alone).map(|seal| seal.key_id).collect::<Vec<_>>();
         let ids = [seal(1, 2).key_id, seal(2, 2).key_id];
         assert_eq!((sealed(false), sealed(true)), (ids[..1].to_vec(), ids.to_vec()));
-        for (byte, opened) in
-            [(1, Ok(b"who".to_vec())), (2, Ok(b"who".to_vec())), (3, Err(SealError::UnknownKey))]
-        {
-            assert_eq!(ring.open(&seal(byte, 2).seal([3; 24], b"who")), opened);
-        }
-        assert_eq!(ring.open(&seal(2, 3).seal([3; 24], b"who")), Err(SealError::NotAuthentic));
+        let open = |seal: Seal| {
+            ring.open(&seal.seal([3; 24], b"who")).map(|(plain, seal)| (plain, seal.key_id))
+        };
+        assert_eq!([open(seal(1, 2)), open(seal(2, 2))], ids.map(|id| Ok((b"who".to_vec(), id))));
+        assert_eq!(open(seal(3, 2)), Err(SealError::UnknownKey));
+        assert_eq!(open(seal(2, 3)), Err(SealError::NotAuthentic));
     }
 
     #[test]

@@ -255,9 +255,7 @@ impl Run {
             self.duplicate(chosen);
         }
         if self.rng.random_bool(0.2) {
-            self.count("rotations");
-            let key = Secret::from_entropy([self.rng.random(); 64]).gossip_key();
-            self.world.common.secret.send_modify(|it| *it = it.clone().with_gossip_key(key));
+            self.rotate_gossip_key();
         }
         if has_duplicate || self.rng.random_bool(0.3) {
             self.count("restarts in the core");
@@ -273,6 +271,12 @@ impl Run {
             }
         }
         self.pass(GRACE).await;
+    }
+
+    fn rotate_gossip_key(&mut self) {
+        self.count("rotations");
+        let key = Secret::from_entropy([self.rng.random(); 64]).gossip_key();
+        self.world.common.secret.send_modify(|it| *it = it.clone().with_gossip_key(key));
     }
 
     /// Gives most members the same fault, and judges them.
@@ -454,6 +458,19 @@ fn a_voter_takes_a_detour_around_a_slow_disk() {
 #[test]
 fn a_voter_takes_a_detour_around_a_slow_link() {
     play_detour(Fault::Far(3 * SECOND));
+}
+
+#[test]
+fn a_node_with_the_new_gossip_key_joins_while_a_full_disk_holds_up_the_rotation() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        run.inject(2, Fault::FullDisk);
+        run.rotate_gossip_key();
+        run.pass(10 * SECOND).await;
+        run.start_at(run.spare(), Duration::ZERO);
+        run.pass(10 * SECOND).await;
+        assert_eq!(run.up(run.spare()).peers.borrow().len(), run.members());
+    });
 }
 
 #[test]
