@@ -182,8 +182,10 @@ fn content<'a>(
     body: &'a [u8],
     form: ContentForm,
 ) -> (Option<Cow<'a, RawValue>>, Option<Cow<'a, str>>, Option<Base64<'a>>) {
-    if content_type.is_json() && json::check(body).is_ok() {
-        if let Some(json) = json_text(body, form) {
+    if content_type.is_json()
+        && let Ok(json) = json::checked(body)
+    {
+        if form == ContentForm::Readable || round_trips(json, body) {
             return (Some(Cow::Borrowed(json)), None, None);
         }
     } else if let Some(text) = plain_text(body, form) {
@@ -205,14 +207,9 @@ fn plain_text(body: &[u8], form: ContentForm) -> Option<&str> {
     (growth.sum::<usize>() <= growth_max + ESCAPE_BYTES_FREE).then_some(text)
 }
 
-fn json_text(body: &[u8], form: ContentForm) -> Option<&RawValue> {
-    let text: &RawValue = serde_json::from_slice(body).ok()?;
-    if form == ContentForm::Readable {
-        return Some(text);
-    }
-    // A client must be able to send an exact value back without exceeding the depth limit.
-    let round_trips = text.get().len() == body.len() && json::fits_into(text.get(), NESTING_MAX);
-    round_trips.then_some(text)
+/// Whether a client could send `json` back to get the same `body`, without exceeding the depth limit.
+fn round_trips(json: &RawValue, body: &[u8]) -> bool {
+    json.get().len() == body.len() && json::fits_into(json.get(), NESTING_MAX)
 }
 
 /// Returns the result of a patch, unless it is too large.

@@ -28,17 +28,25 @@ pub const DEPTH_MAX: usize = 128;
 /// # Errors
 /// Returns the first violation. Syntax errors include their position.
 pub fn check(bytes: &[u8]) -> Result<(), serde_json::Error> {
+    checked(bytes).map(drop)
+}
+
+/// Returns the value in `bytes`, without the whitespace around it, if it passes [`check`].
+///
+/// # Errors
+/// See [`check`].
+pub fn checked(bytes: &[u8]) -> Result<&RawValue, serde_json::Error> {
     if u32::try_from(bytes.len()).is_err() {
         return Err(serde_json::Error::custom("longer than 4 GiB"));
     }
     let raw: &RawValue = serde_json::from_slice(bytes)?;
-    Cursor { text: raw.get(), at: 0 }.check(DEPTH_MAX)
+    check_structure(raw.get(), DEPTH_MAX).map(|()| raw)
 }
 
 /// Whether valid JSON stays within [`DEPTH_MAX`] when embedded `levels` deep in another document.
 #[must_use]
 pub fn fits_into(text: &str, levels: usize) -> bool {
-    Cursor { text, at: 0 }.check(DEPTH_MAX.saturating_sub(levels)).is_ok()
+    check_structure(text, DEPTH_MAX.saturating_sub(levels)).is_ok()
 }
 
 /// Iterates over the member names in valid JSON. Yields nothing unless it is an object.
@@ -206,35 +214,6 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Consumes a value, checking its depth, member names and escapes.
-    fn check(&mut self, depth_left: usize) -> Result<(), serde_json::Error> {
-        let too_deep = || serde_json::Error::custom(format!("nested more than {DEPTH_MAX} deep"));
-        match self.peek() {
-            b'[' => {
-                let depth_left = depth_left.checked_sub(1).ok_or_else(too_deep)?;
-                self.at += 1;
-                while self.more(b']') {
-                    self.check(depth_left)?;
-                }
-            }
-            b'{' => {
-                let depth_left = depth_left.checked_sub(1).ok_or_else(too_deep)?;
-                self.at += 1;
-                let mut members = Vec::new();
-                while self.more(b'}') {
-                    let name = self.name_position();
-                    check_string(self.slice(&name))?;
-                    members.push(name);
-                    self.check(depth_left)?;
-                }
-                self.check_names(members)?;
-            }
-            b'"' => check_string(self.scalar())?,
-            _ => drop(self.scalar()),
-        }
-        Ok(())
-    }
-
     /// Like [`Self::name`], but returns the byte range.
     fn name_position(&mut self) -> Range<u32> {
         let from = self.at;
@@ -255,10 +234,20 @@ impl<'a> Cursor<'a> {
     }
 
     /// Rejects duplicate member names.
-    fn check_names(&self, mut names: Vec<Range<u32>>) -> Result<(), serde_json::Error> {
-        self.sort(&mut names);
-        let mut pairs = names.iter().zip(names.iter().skip(1));
-        match pairs.find(|(a, b)| self.name_in(a) == self.name_in(b)) {
+    fn check_names(
+        &self,
+        names: &mut [Range<u32>],
+        has_escapes: bool,
+    ) -> Result<(), serde_json::Error> {
+        // Without escapes, most pairs of names can be told apart by their lengths.
+        let compare = |a: &Range<u32>, b: &Range<u32>| {
+            if has_escapes {
+                return self.name_in(a).cmp(&self.name_in(b));
+            }
+            a.len().cmp(&b.len()).then_with(|| self.slice(a).cmp(self.slice(b)))
+        };
+        names.sort_unstable_by(compare);
+        match names.iter().zip(names.iter().skip(1)).find(|(a, b)| compare(a, b).is_eq()) {
             Some((twice, _)) => {
                 let name = super::shown(&self.name_in(twice));
                 Err(serde_json::Error::custom(format_args!("duplicate member `{name}`")))
@@ -312,9 +301,47 @@ fn long_containers(text: &str) -> Vec<Range<u32>> {
     found
 }
 
-/// Rejects unpaired surrogates such as `\ud800`.
-fn check_string(quoted: &str) -> Result<(), serde_json::Error> {
-    if quoted.contains('\\') { serde_json::from_str::<String>(quoted).map(drop) } else { Ok(()) }
+/// Checks the depth, member names and escapes of a text whose syntax is valid. Each list with values
+/// runs this for every document, so it looks at most bytes only once.
+fn check_structure(text: &str, depth_max: usize) -> Result<(), serde_json::Error> {
+    let cursor = Cursor::new(text);
+    // The member names of all open objects, and where those of each open container begin.
+    let (mut names, mut open) = (Vec::new(), Vec::new());
+    let (mut string, mut has_escapes) = (0..0, false);
+    let mut bytes = text.bytes().enumerate();
+    while let Some((at, byte)) = bytes.next() {
+        match byte {
+            b'"' => {
+                let mut is_escaped = false;
+                let end = loop {
+                    match bytes.find(|(_, byte)| matches!(byte, b'"' | b'\\')) {
+                        Some((_, b'\\')) => is_escaped = bytes.next().is_some(),
+                        found => break found.map_or(text.len(), |(last, _)| last + 1),
+                    }
+                };
+                string = offset(at)..offset(end);
+                if is_escaped {
+                    // This rejects unpaired surrogates such as `\ud800`.
+                    serde_json::from_str::<String>(cursor.slice(&string))?;
+                    has_escapes = true;
+                }
+            }
+            b':' => names.push(string.clone()),
+            b'[' | b'{' if open.len() < depth_max => open.push(names.len()),
+            b'[' | b'{' => {
+                return Err(serde_json::Error::custom(format!(
+                    "nested more than {DEPTH_MAX} deep"
+                )));
+            }
+            b']' | b'}' => {
+                let first = open.pop().unwrap_or_default();
+                cursor.check_names(names.get_mut(first..).unwrap_or_default(), has_escapes)?;
+                names.truncate(first);
+            }
+            _ => {}
+        }
+    }
+    Ok(())
 }
 
 /// Strips the quotes and resolves escapes.
