@@ -1,17 +1,148 @@
 //! Keeps slow work, such as a disk read or hashing a large value, from stalling other tasks.
+//!
+//! No worker thread may wait for the disk: a node has only one for each core, and gossip and every
+//! request depend on them. So code that can reach the disk runs in one of two ways:
+//!
+//! - In [`run`], it has a blocking thread, and may wait.
+//! - In [`attempt`], it stays on the worker, and is abandoned as soon as it would have to wait.
+//!
+//! The storage engine calls [`may_wait`] before each read, which panics in a debug build if a task
+//! has done neither.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::sync::Semaphore;
+use tokio::task::{JoinError, JoinSet};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    Unknown,
+    MayWait,
+    Attempting,
+    GivenUp,
+}
+
+thread_local! {
+    static MODE: Cell<Mode> = const { Cell::new(Mode::Unknown) };
+}
+
+/// Runs `work` in `mode`, and also returns the mode that it has ended in.
+fn in_mode<T>(mode: Mode, work: impl FnOnce() -> T) -> (T, Mode) {
+    struct Restore(Mode);
+    impl Drop for Restore {
+        fn drop(&mut self) {
+            MODE.set(self.0);
+        }
+    }
+    let _restore = Restore(MODE.replace(mode));
+    (work(), MODE.get())
+}
 
 /// Runs `work` on a blocking thread, or inline on a single-threaded runtime such as the simulator's.
 pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    let runtime = tokio::runtime::Handle::current();
-    if runtime.runtime_flavor() == tokio::runtime::RuntimeFlavor::CurrentThread {
-        return work();
+    if is_single_threaded() {
+        return allow(work);
     }
-    match runtime.spawn_blocking(work).await {
+    joined(tokio::task::spawn_blocking(|| allow(work)).await).await
+}
+
+/// Like [`run`], once one of the `threads` is free.
+pub async fn run_limited<T: Send + 'static>(
+    threads: &Arc<Semaphore>,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    // The thread keeps the permit, since it goes on even if this future is dropped.
+    if let Ok(permit) = threads.clone().try_acquire_owned() {
+        return run(move || (work(), permit).0).await;
+    }
+    // Without a task of its own, a future that is not being polled would block the whole queue.
+    let (mut task, permit) = (JoinSet::new(), threads.clone().acquire_owned());
+    task.spawn(async move {
+        let permit = permit.await;
+        run(move || (work(), permit).0).await
+    });
+    joined(task.join_next().await.unwrap_or_else(|| unreachable!("the set has a task"))).await
+}
+
+/// Hands this worker's other tasks to another thread, and then runs `work`. This is for destructors,
+/// which cannot await [`run`].
+pub fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
+    if is_single_threaded() { allow(work) } else { tokio::task::block_in_place(|| allow(work)) }
+}
+
+/// Lets `work` wait for the disk on this thread, which must not be a worker.
+pub fn allow<T>(work: impl FnOnce() -> T) -> T {
+    in_mode(Mode::MayWait, work).0
+}
+
+/// Runs `work` on this thread, with only what is in memory. Returns `None` if that was not enough,
+/// whatever `work` has made of the failed read. So `work` must be short, and must change nothing.
+pub fn attempt<T>(work: impl FnOnce() -> T) -> Option<T> {
+    let (result, mode) = in_mode(Mode::Attempting, work);
+    (mode == Mode::Attempting).then_some(result)
+}
+
+/// Makes the [`attempt`] on this thread return `None`.
+pub fn give_up() {
+    if MODE.get() == Mode::Attempting {
+        MODE.set(Mode::GivenUp);
+    }
+}
+
+/// Whether this thread may wait for the disk, which it may not during an [`attempt`].
+///
+/// # Panics
+/// In a debug build, panics if a task calls it outside [`run`] and [`attempt`].
+#[must_use]
+#[track_caller]
+pub fn may_wait() -> bool {
+    let mode = MODE.get();
+    debug_assert!(
+        mode != Mode::Unknown || tokio::task::try_id().is_none(),
+        "a worker thread is about to wait for the disk; use `Store::read` or `Store::blocking`"
+    );
+    matches!(mode, Mode::Unknown | Mode::MayWait)
+}
+
+fn is_single_threaded() -> bool {
+    Handle::try_current().is_ok_and(|it| it.runtime_flavor() == RuntimeFlavor::CurrentThread)
+}
+
+async fn joined<T>(result: Result<T, JoinError>) -> T {
+    match result.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
-        Err(failed) => match failed.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // The runtime is shutting down and will not poll this future again.
-            Err(_) => std::future::pending().await,
-        },
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down and will not poll this future again.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_task_must_say_how_it_reaches_the_disk() {
+        let said =
+            tokio::spawn(async { (run(may_wait).await, attempt(may_wait), attempt(give_up)) });
+        assert_eq!(said.await.unwrap(), (true, Some(false), None));
+        let unsaid = tokio::spawn(async { may_wait() });
+        assert_eq!(unsaid.await.is_err(), cfg!(debug_assertions));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn a_neglected_future_does_not_keep_its_turn() {
+        let threads = Arc::new(Semaphore::new(1));
+        let busy = threads.acquire().await;
+        let mut neglected = pin!(run_limited(&threads, || ()));
+        assert!(neglected.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
+        drop(busy);
+        tokio::time::timeout(Duration::from_secs(60), run_limited(&threads, || ())).await.unwrap();
     }
 }

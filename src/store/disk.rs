@@ -4,7 +4,9 @@
 //! after heavy writing. Writes stop before the disk is completely full, which leaves space for
 //! deletes and for the engine itself.
 
+use std::convert::Infallible;
 use std::fmt;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,11 +18,12 @@ use super::engine::Family;
 use super::families::meta;
 use super::{Maintenance, Shared, StorageError, Store, Unfit, WriteError};
 use kvs_core::model::status::StorageRoom;
+use kvs_runtime::blocking;
 use kvs_runtime::telemetry::{EngineStats, Metrics};
 
 pub(super) const CHECK_EVERY: Duration = Duration::from_secs(1);
-/// A disk that answered its last probe read gets the next one after this many checks.
-const CHECKS_PER_PROBE: u32 = 3;
+/// The pause after a probe read that has succeeded. One that hangs counts as failed this often.
+const PROBE_EVERY: Duration = Duration::from_secs(3);
 /// A node is unready once this many probe reads in a row have failed.
 const FAILED_PROBES_MAX: u32 = 3;
 /// The writer also checks the disk after writing this much.
@@ -302,8 +305,9 @@ impl Disk<'_> {
         if self.store.shared.disk().fails_reads() {
             return Err(StorageError::Engine(Unfit::Unreadable.to_string()));
         }
-        self.store.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes())?;
-        Ok(())
+        // This only finds out whether the engine is open. The probes judge the disk.
+        let read = || self.store.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes());
+        blocking::attempt(read).transpose().map(drop)
     }
 
     /// Statistics from the storage engine.
@@ -316,25 +320,46 @@ impl Disk<'_> {
 impl Maintenance {
     /// Checks the disk periodically until `stop` is cancelled.
     pub async fn watch_disk(self, stop: CancellationToken) {
-        let mut checks = 0;
-        while stop.run_until_cancelled(self.store.shared.clock.tick(CHECK_EVERY)).await.is_some() {
-            checks = (checks + 1) % CHECKS_PER_PROBE;
-            let checked = self.store.blocking(move |store| {
-                if checks == 0 || store.shared.disk().failed_probes > 0 {
-                    let probe = store.shared.engine.probe_reads();
-                    store.shared.disk().note_probe(probe);
-                }
+        // A commit that hangs holds up the checks, and must not hold up the probes too.
+        tokio::select! {
+            biased;
+            () = stop.cancelled() => {}
+            () = self.run_checks() => {}
+            never = self.run_probes() => match never {},
+        }
+    }
+
+    async fn run_checks(&self) {
+        loop {
+            self.store.shared.clock.tick(CHECK_EVERY).await;
+            let checked = self.store.blocking(|store| {
                 store.shared.engine.fit_to_disk();
                 store.shared.check_disk()
             });
-            let checked = checked.await;
-            let has_problem = checked.is_err() || self.store.shared.engine.damage().is_some();
+            let has_problem = checked.await.is_err() || self.store.shared.engine.damage().is_some();
             if has_problem && self.store.shared.disk().recovering.is_none() {
                 // Any job makes the writer notice the problem and start recovery.
                 if let Err(WriteError::ShuttingDown) = self.sweep().await {
                     return;
                 }
             }
+        }
+    }
+
+    async fn run_probes(&self) -> Infallible {
+        let shared = &self.store.shared;
+        loop {
+            let has_failed = shared.disk().failed_probes > 0;
+            shared.clock.tick(if has_failed { CHECK_EVERY } else { PROBE_EVERY }).await;
+            let mut probe = pin!(self.store.blocking(|store| store.shared.engine.probe_reads()));
+            let result = loop {
+                let Ok(result) = tokio::time::timeout(PROBE_EVERY, &mut probe).await else {
+                    shared.disk().note_probe(Err(StorageError::Engine("a read hangs".to_owned())));
+                    continue;
+                };
+                break result;
+            };
+            shared.disk().note_probe(result);
         }
     }
 }

@@ -40,7 +40,7 @@ pub enum Unfit {
     /// A commit has not returned.
     #[error("this node's disk is not responding; check the device and the system's log")]
     Hanging,
-    /// Its probe reads keep failing.
+    /// Its probe reads keep failing, or one hangs.
     #[error("this node's disk fails its reads; check the device and the system's log")]
     Unreadable,
     /// Its clock is wrong, in the way described.
@@ -105,6 +105,13 @@ impl Store {
         match obstacle {
             Some(low @ Obstacle::Low { .. }) if is_for_writes => Err(Unfit::Storage(low)),
             _ => Ok(()),
+        }
+    }
+
+    /// Waits until a commit has taken so long that clients should go elsewhere.
+    pub(crate) async fn until_hanging(&self) {
+        while self.disk().busy_for() < HANG_FOR_CLIENTS {
+            tokio::time::sleep(HANG_FOR_CLIENTS.saturating_sub(self.disk().busy_for())).await;
         }
     }
 }

@@ -1,6 +1,6 @@
 //! The store: all access to this node's data goes through [`Store`].
 //!
-//! Reads go straight to the [`engine`] (`read`). Every change, whether from a client, a peer or
+//! Reads go straight to the caches and the [`engine`] (`read`). Every change, whether from a client, a peer or
 //! expiry, goes through a single writer (`write`) and becomes visible only once it is durable.
 //! `families` defines what is stored, one file per kind of data, and `types` has the request and
 //! response types. `damage` and [`repair`] deal with a disk that has lost data.
@@ -69,7 +69,7 @@ pub mod layout {
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -99,13 +99,14 @@ use identity::{Identity, OpenError};
 pub use kvs_core::model::status::NodeMode;
 use kvs_core::model::{Key, NodeId};
 use kvs_core::proto::merkle::ElementKey;
+use kvs_runtime::blocking;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
 pub use maintenance::Maintenance;
 pub use pinned::Pinned;
 pub use read::children::{ChildEntry, ChildPlace};
 use read::large::LargeReads;
-use read::merkle::Tree;
+use read::merkle::{Root, Tree};
 use read::recent::Recent;
 pub use read::site_reports::{SiteReport, SiteReports};
 use session::SyncState;
@@ -151,6 +152,7 @@ struct Shared {
 
     // These mirror the disk and are updated after each commit.
     tree: RwLock<Tree>,
+    root: Mutex<Root>,
     saved_tree: Mutex<SavedTree>,
     causal_state: Mutex<CausalState>,
     cached_meta: Mutex<CachedMeta>,
@@ -181,6 +183,7 @@ struct Shared {
     comparisons: Semaphore,
     read_only_comparisons: Semaphore,
     large_reads: LargeReads,
+    reading_threads: Arc<Semaphore>,
 }
 
 /// A handle to this node's data. Cheap to clone.
@@ -231,6 +234,7 @@ impl Store {
             merkle_key,
             identity,
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
+            root: tree.root(engine.as_ref()).into(),
             tree: tree.into(),
             saved_tree: saved_tree.into(),
             causal_state: causal_state.into(),
@@ -254,6 +258,7 @@ impl Store {
             comparisons: Semaphore::new(write::COMPARISONS_MAX),
             read_only_comparisons: Semaphore::new(1),
             large_reads: LargeReads::default(),
+            reading_threads: Semaphore::new(settings.reading_threads_max).into(),
             engine,
             clock,
             metrics,
@@ -309,14 +314,14 @@ impl Store {
     /// The fingerprint of the whole store.
     #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
-        self.shared.tree.read().merkle.root().all.fingerprint()
+        self.shared.root.lock().sum.fingerprint()
     }
 
     /// Counts the records. Up to 10,000 expired values that the sweep has not reached yet are
-    /// counted as dead, provided that storage is readable.
+    /// counted as dead, provided that storage is readable. May block.
     #[must_use]
     pub fn counts(&self) -> Counts {
-        let Counts { keys, tombstones } = self.shared.tree.read().counts;
+        let Counts { keys, tombstones } = self.shared.root.lock().counts;
         // A sweep may have run between the two reads.
         let due = self.shared.count_due().unwrap_or_default().min(keys);
         Counts { keys: keys - due, tombstones: tombstones + due }
@@ -327,8 +332,7 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], StorageError> {
-        let key = self.shared.tree.read().element_key();
-        let tree = Tree::build(self.shared.engine.as_ref(), &key)?;
+        let tree = Tree::build(self.shared.engine.as_ref(), &self.shared.merkle_key)?;
         Ok(tree.merkle.root().all.fingerprint())
     }
 
@@ -339,7 +343,27 @@ impl Store {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
         let store = self.clone();
-        kvs_runtime::blocking::run(move || work(&store)).await
+        blocking::run(move || work(&store)).await
+    }
+
+    /// Runs a short read on this thread if all that it needs is in memory, and otherwise repeats it
+    /// on a blocking thread. So `work` must not change anything.
+    pub async fn read<T: Send + 'static>(&self, work: impl Fn(&Self) -> T + Send + 'static) -> T {
+        match blocking::attempt(|| work(self)) {
+            Some(result) => result,
+            // Boxed to keep the future of a cached read small.
+            None => Box::pin(self.read_from_disk(work)).await,
+        }
+    }
+
+    /// Like [`Self::blocking`], on a limited number of threads. A slow disk then leaves enough of
+    /// them for other work.
+    async fn read_from_disk<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let store = self.clone();
+        blocking::run_limited(&self.shared.reading_threads, move || work(&store)).await
     }
 }
 
@@ -420,6 +444,12 @@ impl Store {
 impl Shared {
     fn is_site(&self) -> bool {
         self.settings.site.is_some()
+    }
+
+    /// The Merkle tree stays locked while its leaves are read, so this can wait for the disk.
+    fn tree(&self) -> RwLockReadGuard<'_, Tree> {
+        debug_assert!(blocking::may_wait(), "only the root can be read without waiting");
+        self.tree.read()
     }
 }
 

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 
 use super::engine::Engine;
 use super::families::meta;
-use super::write::merge::{Via, merge};
+use super::write::merge::Via;
 use super::{Applied, Shared, StorageError, Store, WriteError};
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
@@ -264,11 +264,7 @@ impl SyncSessions<'_> {
         replaced: Vec<Dot>,
     ) -> Result<Applied, WriteError> {
         let headers = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
-        let via = Via::Push { replaced };
-        self.store
-            .run(Some("merge"), move |batch| merge(batch, records, headers, &via))
-            .await?
-            .require_all()
+        self.store.merge(records, headers, Via::Push { replaced }).await?.require_all()
     }
 
     /// The writes this node has seen. Records that it still stores may not be listed yet.
@@ -383,10 +379,7 @@ impl Exchange {
         headers: Vec<HeaderOnly>,
     ) -> Result<Applied, ExchangeError> {
         let via = Via::Session { seen: self.theirs(), limits: self.own.limits.clone() };
-        let applied = self
-            .store
-            .run(Some("merge"), move |batch| merge(batch, records, headers, &via))
-            .await?;
+        let applied = self.store.merge(records, headers, via).await?;
         self.let_go += applied.let_go;
         self.check()?;
         Ok(applied.require_all()?)

@@ -32,8 +32,10 @@ pub struct Settings {
     pub free_bytes_min: u64,
     /// The machine's boot id, if commits are not synced. A reboot then invalidates feed positions.
     pub boot: Option<String>,
-    /// The size of the record cache.
+    /// The size of the cache for records and small values.
     pub recent_bytes_max: usize,
+    /// How many threads may wait for the disk on behalf of reads that have missed the caches.
+    pub reading_threads_max: usize,
     /// The secret Merkle key shared by the cluster.
     pub merkle_key: [u8; 32],
     /// Parts of the Merkle tree are saved while a start would have to read more records than this.
@@ -58,8 +60,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Whether a value is small enough to read along with its header, wherever it is stored. By
-    /// default, that is below 4 KiB.
+    /// Whether a value is small enough to cache and to read along with its header, wherever it is
+    /// stored. By default, that is below 4 KiB.
     pub(crate) fn is_small(&self, header: &Header) -> bool {
         header.content.size() < 8 * self.blob_threshold_bytes as u64
     }
@@ -80,6 +82,7 @@ impl Default for Settings {
             free_bytes_min: 0,
             boot: None,
             recent_bytes_max: 1 << 20,
+            reading_threads_max: 8,
             merkle_key: [0; 32],
             unsaved_records_max: 100_000,
             cluster: None,

@@ -29,9 +29,11 @@ impl Store {
         tree.merkle.check_invariants();
         if settled {
             let engine = self.shared.engine.as_ref();
-            let scanned = Tree::build(engine, &tree.element_key()).expect("the store can be read");
+            let scanned =
+                Tree::build(engine, &self.shared.merkle_key).expect("the store can be read");
             tree.merkle.check_against(&scanned.merkle);
-            assert_eq!(tree.counts, scanned.counts, "the counts do not match the records");
+            let root = *self.shared.root.lock();
+            assert_eq!(root, scanned.root(engine), "the root does not match the records");
             assert_eq!(
                 Window::load(engine).expect("the feed can be read"),
                 *self.shared.feed.window()

@@ -109,7 +109,7 @@ async fn until_all(shops: &[Shop], is_done: impl Fn(&Shop) -> bool) {
 async fn spread(hub: &Node, shops: &[Shop], name: &str) -> f64 {
     let (began, key) = (Instant::now(), Key::parse(&format!("config/{name}")).expect("a key"));
     hub.client.put(&format!("/kv/{key}"), load::VALUE).await.expect(201);
-    until_all(shops, |shop| shop.store.head(&key).is_ok_and(|it| it.is_some())).await;
+    until_all(shops, |shop| shop.store.head_now(&key).is_ok_and(|it| it.is_some())).await;
     began.elapsed().as_secs_f64()
 }
 

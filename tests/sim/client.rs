@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use kvs_core::model::{Header, Key, NodeId, Record, Timestamp};
+use kvs_runtime::blocking;
 use kvs_store::{Store, WriteError};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -55,9 +56,7 @@ impl Drop for Pending<'_> {
 
 /// Reads a key's stored record and visible value together. Returns `None` on a disk error.
 pub fn look(store: &Store, key: &Key) -> Option<(Option<Record>, Option<Header>)> {
-    let record = store.record_now(key).ok()?;
-    let live = store.head(key);
-    Some((record, live.ok()?))
+    blocking::allow(|| Some((store.record_now(key).ok()?, store.head_now(key).ok()?)))
 }
 
 impl Client {
@@ -134,7 +133,7 @@ impl Client {
     /// Snapshots the keys that the request uses.
     fn held(&self, request: &Request) -> Held {
         let held = |key: Key| {
-            let record = self.store.record_now(&key).ok()?;
+            let record = blocking::allow(|| self.store.record_now(&key)).ok()?;
             Some((key, record.map(|record| record.header)))
         };
         request.keys().into_iter().filter_map(held).collect()

@@ -67,7 +67,7 @@ impl Cluster {
     }
 
     fn has(&self, slot: usize, key: &Key) -> bool {
-        self.node(slot).store.head(key).expect("the disk is good").is_some()
+        self.node(slot).store.head_now(key).expect("the disk is good").is_some()
     }
 
     /// Returns whether every node has every key that was written.

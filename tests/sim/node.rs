@@ -295,7 +295,7 @@ impl Node {
             incoming,
             connected: watch::Sender::default(),
             authorities: common.authorities.subscribe(),
-            secret_file: Box::new(move || Ok(file.borrow().clone())),
+            secret_file: Arc::new(move || Ok(file.borrow().clone())),
             endpoint: None,
             limits: common.limits,
         }))

@@ -23,6 +23,7 @@ pub mod relay;
 pub mod site;
 pub mod skew;
 mod skip;
+pub mod stalls;
 pub mod thief;
 pub mod wait;
 

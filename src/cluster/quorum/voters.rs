@@ -611,7 +611,7 @@ impl QuorumShared {
                 continue;
             }
             let mut unsettled = self.store.votes().unsettled();
-            if self.store.votes().has_accepted_config().map_err(WriteError::Failed)? {
+            if self.store.votes().has_accepted_config().await.map_err(WriteError::Failed)? {
                 unsettled.insert(Register::CONFIG, None);
             }
             if was_syncing {

@@ -9,6 +9,8 @@ use crate::model::record::RecordHash;
 
 /// Trailing zero bits per level, for an expected fan-out of 16.
 const LEVEL_BITS: u32 = 4;
+/// The average number of records in a leaf.
+pub const LEAF_RECORDS: usize = 1 << LEVEL_BITS;
 /// The maximum tree height, enough for 16^12 records.
 pub(super) const LEVEL_MAX: u8 = 12;
 

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 use super::element::LEVEL_MAX;
-pub use super::element::{Element, ElementKey, ShortId, Sum, Total, TreePlace};
+pub use super::element::{Element, ElementKey, LEAF_RECORDS, ShortId, Sum, Total, TreePlace};
 use crate::model::record::RecordHash;
 
 /// A change to one key. At least one of `old` and `new` must be set.

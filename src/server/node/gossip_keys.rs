@@ -16,6 +16,7 @@ use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::system::{GossipKey, GossipKeys, KeysInUse};
+use kvs_runtime::blocking;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
@@ -25,7 +26,7 @@ use kvs_store::{Store, WriteError};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Reads the cluster's secret as it is now.
-pub type SecretFile = Box<dyn Fn() -> Result<Secret, NodeError> + Send + Sync>;
+pub type SecretFile = Arc<dyn Fn() -> Result<Secret, NodeError> + Send + Sync>;
 
 pub(super) struct KeyRotation {
     secret_file: SecretFile,
@@ -97,7 +98,9 @@ impl KeyRotation {
                 // These channels only close during shutdown.
                 Ok(()) = system.changed() => {}
                 Ok(()) = self.connected.changed() => {}
-                () = self.clock.tick(POLL_INTERVAL) => self.read_file(),
+                () = self.clock.tick(POLL_INTERVAL) => {
+                    stop.run_until_cancelled(self.read_file()).await;
+                }
             }
         }
     }
@@ -141,8 +144,9 @@ impl KeyRotation {
         self.connected.borrow().keys().copied().chain([self.me]).collect()
     }
 
-    fn read_file(&mut self) {
-        self.problem = match (self.secret_file)() {
+    async fn read_file(&mut self) {
+        let read = self.secret_file.clone();
+        self.problem = match blocking::run(move || read()).await {
             Ok(secret) if secret.cluster_id() == self.cluster_id => {
                 self.file = secret.gossip_key();
                 String::new()

@@ -47,6 +47,9 @@ use kvs_store::writer::Writer;
 use kvs_store::{Pinned, Settings, Store};
 use process::Signals;
 
+/// Enough to keep a network disk busy. A site may be a small board, where each thread's memory counts.
+const READING_THREADS: usize = 32;
+const SITE_READING_THREADS: usize = 8;
 /// The write buffers shrink with `storage.cache_bytes`, since they eventually fill up on any node.
 /// Larger ones would slow down the restart after a crash.
 const BUFFER_BYTES_MIN: usize = 3 << 20;
@@ -328,7 +331,7 @@ fn member_transport(
     let config = config.clone();
     Ok(Transport::Member(Box::new(MemberTransport {
         secret,
-        secret_file: Box::new(move || gossip_keys::secret_in_file(&config)),
+        secret_file: Arc::new(move || gossip_keys::secret_in_file(&config)),
         gossip: Box::new(gossip),
         dialer: endpoint.clone(),
         incoming,
@@ -430,6 +433,7 @@ pub fn store_settings(config: &Config, secret: Option<&Secret>, join: Option<&Jo
         // Records get most of the budget. Even with its block cached, a lookup in RocksDB costs
         // several times as much.
         recent_bytes_max: config.storage.cache_bytes - config.storage.cache_bytes / 4,
+        reading_threads_max: if join.is_some() { SITE_READING_THREADS } else { READING_THREADS },
         // A standalone node never compares Merkle trees, so any key will do.
         merkle_key: secret
             .map(Secret::merkle_key)

@@ -342,6 +342,7 @@ impl From<StorageError> for Error {
             StorageError::Engine(_)
             | StorageError::Locked { .. }
             | StorageError::Unconfirmed
+            | StorageError::WouldBlock
             | StorageError::Corrupt(_)
             | StorageError::Damaged { .. } => Self::internal(error),
         }

@@ -145,9 +145,13 @@ impl Ops {
     }
 
     /// Fails if the caller is a site whose quota has no room for values of these sizes.
-    pub(super) fn check_quota(&self, caller: &Caller, sizes: &[(&Key, u64)]) -> Result<(), Error> {
+    pub(super) async fn check_quota(
+        &self,
+        caller: &Caller,
+        sizes: &[(&Key, u64)],
+    ) -> Result<(), Error> {
         let Some(site) = caller.site() else { return Ok(()) };
-        let over = self.store().over_quota(site, sizes)?;
+        let over = self.store().over_quota(site, sizes).await?;
         over.map_or(Ok(()), |why| {
             Err(Error::new(Code::StorageFull, why.to_string()).with(Extra::Lasting))
         })
@@ -177,7 +181,8 @@ impl Ops {
                 }
                 Change::Patch(change) => {
                     let added = growth(&change.patch);
-                    let current = self.store().head(key)?.map_or(0, |header| header.content.size());
+                    let current = self.store().head(key).await?;
+                    let current = current.map_or(0, |header| header.content.size());
                     sizes.push((key, current + added as u64));
                     added
                 }
@@ -185,7 +190,7 @@ impl Ops {
             };
             bytes += STRONG_KEY_BYTES + key.as_str().len() + added;
         }
-        self.check_quota(caller, &sizes)?;
+        self.check_quota(caller, &sizes).await?;
         if bytes == 0 || !forwarded.shares_registers() {
             return Ok(None);
         }

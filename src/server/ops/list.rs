@@ -25,6 +25,11 @@ pub(crate) const ITEMS_MAX: usize = 1000;
 /// How many bytes of values a streaming scan reads at a time.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 
+const NO_TAG: Error = Error::fixed(
+    Code::Overloaded,
+    "this node's disk is hanging or has failed, so it cannot check If-Match; use another node",
+);
+
 /// Who reads a range, and conditions on its tag, which changes whenever a value in it does.
 pub(crate) struct RangeConditions {
     /// By default this node answers, even for strong keys.
@@ -35,6 +40,12 @@ pub(crate) struct RangeConditions {
     pub(crate) differs: Option<Tags>,
     /// How long to wait until the range differs.
     pub(crate) wait: Option<Duration>,
+}
+
+impl RangeConditions {
+    fn is_empty(&self) -> bool {
+        self.matches.is_none() && self.differs.is_none() && self.wait.is_none()
+    }
 }
 
 /// Where the pages of a range come from.
@@ -48,7 +59,7 @@ enum PageSource {
 }
 
 pub(crate) struct Listing<T> {
-    /// `None` while the node cannot write, and if the quorum lists the range page by page.
+    /// May be `None` while the node cannot write, and is if the quorum lists the range page by page.
     pub(crate) tag: Option<Uuid>,
     /// `None` if the caller already has it.
     pub(crate) content: Option<T>,
@@ -132,7 +143,7 @@ impl<'a> Lists<'a> {
         let limit = scan.limit.unwrap_or(ITEMS_MAX);
         let bytes_max = self.ops.config().limits.body_bytes_max;
         let read = async |source| self.next_page(&source, scan, limit, bytes_max).await;
-        self.read_range(&scan.prefix, scan.with_values, conditions, read).await
+        self.read_scan(scan, conditions, read, |page| Some(page)).await
     }
 
     /// Starts to read all keys under a prefix.
@@ -147,7 +158,7 @@ impl<'a> Lists<'a> {
             stream.first = Some(stream.read_batch().await?);
             Ok(stream)
         };
-        self.read_range(&scan.prefix, scan.with_values, conditions, read).await
+        self.read_scan(scan, conditions, read, |stream| stream.first.as_ref()).await
     }
 
     /// Returns a scan of this node's replica. The caller's rights must have been checked.
@@ -190,14 +201,38 @@ impl<'a> Lists<'a> {
         self.read_range(prefix, false, conditions, read).await
     }
 
-    /// Checks a range's conditions, and runs `read` only if the caller needs the content.
-    async fn read_range<T, F: Future<Output = Result<T, Error>>>(
+    /// Like [`Self::read_range`], but if the `first_page` holds the whole range, it provides the tag.
+    async fn read_scan<T, F: Future<Output = Result<T, Error>>>(
+        self,
+        scan: &Scan,
+        conditions: &RangeConditions,
+        read: impl Fn(PageSource) -> F,
+        first_page: fn(&T) -> Option<&Reserved<Page>>,
+    ) -> Result<Answered<Listing<T>>, Error> {
+        let (store, by) = (self.ops.store(), self.check(&scan.prefix, conditions)?);
+        if by != Some(Consistency::Quorum)
+            && conditions.is_empty()
+            && scan.after.is_none()
+            && store.is_small_range(&scan.prefix, scan.limit.unwrap_or(ITEMS_MAX))
+        {
+            let position = store.feed().position();
+            let content = read(PageSource::Store).await.map_err(|error| error.since(position))?;
+            // Otherwise the page is read again, because a tag must not be newer than its values.
+            if let Some(Page { items, next: None }) = first_page(&content).map(|it| &it.value) {
+                let tag = Some(store.tag_of(items.iter().map(|(key, it)| (key, &it.header))));
+                let value = Listing { tag, content: Some(content) };
+                return Ok(Answered { value, position, by });
+            }
+        }
+        self.read_range(&scan.prefix, scan.with_values, conditions, read).await
+    }
+
+    /// Fails unless the caller may list `prefix` here and now. Returns who answers.
+    fn check(
         self,
         prefix: &Prefix,
-        with_values: bool,
         conditions: &RangeConditions,
-        read: impl FnOnce(PageSource) -> F,
-    ) -> Result<Answered<Listing<T>>, Error> {
+    ) -> Result<Option<Consistency>, Error> {
         self.caller.check_read_prefix(prefix)?;
         let by =
             Consistency::Local.unless_overridden(conditions.consistency, prefix.is_strong())?;
@@ -206,6 +241,18 @@ impl<'a> Lists<'a> {
             // Only a quorum list is cut down to the site's scope.
             return Err(Error::bad("a site lists its own copy; add `consistency=quorum`"));
         }
+        Ok(by)
+    }
+
+    /// Checks a range's conditions, and runs `read` only if the caller needs the content.
+    async fn read_range<T, F: Future<Output = Result<T, Error>>>(
+        self,
+        prefix: &Prefix,
+        with_values: bool,
+        conditions: &RangeConditions,
+        read: impl FnOnce(PageSource) -> F,
+    ) -> Result<Answered<Listing<T>>, Error> {
+        let by = self.check(prefix, conditions)?;
         let look = || self.look(prefix, with_values, conditions, by);
         let Answered { value: Listing { tag, content }, position, by } =
             match check_wait(conditions.wait)? {
@@ -254,7 +301,7 @@ impl<'a> Lists<'a> {
             (PageSource::Store, self.ops.store().range_tag(prefix).await?)
         };
         if conditions.matches.as_ref().is_some_and(|tags| !includes(tags, tag)) {
-            return Err(range_changed().since(position));
+            return Err(if tag.is_some() { range_changed().since(position) } else { NO_TAG });
         }
         let mut answer = Answered { value: Listing { tag, content: None }, position, by };
         if conditions.differs.as_ref().is_some_and(|tags| includes(tags, tag)) {
@@ -427,11 +474,8 @@ fn listed_children(
     let mut items = Vec::new();
     for (key, entry) in listed.iter().filter(|(key, _)| key.as_bytes() >= from.as_slice()) {
         items.push(match prefix.directory(key) {
-            Some(dir) => ChildEntry { place: ChildPlace::Dir(dir), version: None },
-            None => ChildEntry {
-                place: ChildPlace::Key(key.clone()),
-                version: Some(entry.header.version),
-            },
+            Some(dir) => ChildEntry::of_dir(dir),
+            None => ChildEntry::of_key(key.clone(), &entry.header),
         });
     }
     items.dedup();

@@ -171,7 +171,7 @@ impl Ops {
         loop {
             let mut checked = None;
             if !conditions.is_empty() {
-                let header = self.store().head(key)?;
+                let header = self.store().head(key).await?;
                 match conditions.check(header.as_ref()) {
                     // Boxed because it is rare, and would enlarge every read's future.
                     ReadVerdict::Failed => {
@@ -198,10 +198,10 @@ impl Ops {
         load: ResponseContent,
     ) -> Result<Option<Reserved<Entry>>, Error> {
         if load == ResponseContent::Header {
-            let header = self.store().head(key)?;
+            let header = self.store().head(key).await?;
             return Ok(header.map(|header| Reserved::entry(Entry { header, body: None }, None)));
         }
-        let Some(entry) = self.store().peek(key)? else { return Ok(None) };
+        let Some(entry) = self.store().peek(key).await? else { return Ok(None) };
         let bytes = load.bytes(&entry);
         if entry.body.is_some() && bytes < LARGE_BYTES_MIN {
             return Ok(Some(Reserved::entry(entry, None)));

@@ -101,7 +101,7 @@ impl RolloutReader<'_> {
                 for prefix in latest_reports(store, &site.name, site.id, &site.scope)?.keys() {
                     if caller.check_read_prefix(prefix).is_ok()
                         && let Ok(head) = Key::parse(&format!("{prefix}/{MANIFEST_HEAD}"))
-                        && store.head(&head)?.is_some()
+                        && store.head_now(&head)?.is_some()
                     {
                         *followers.entry(prefix.to_string()).or_default() += 1;
                     }
@@ -128,7 +128,7 @@ pub(super) fn latest_reports(
         let most = found.len() + FOLLOWED_MAX;
         for key in store.keys_now(&folder, REPORT_KEYS_MAX)? {
             if found.len() < most && let Ok(prefix) = Prefix::parse(relative(&folder, &key))
-                && let Some(header) = store.head(&key)?.filter(|it| it.origin == id)
+                && let Some(header) = store.head_now(&key)?.filter(|it| it.origin == id)
                 && let Some(report) = parse::<FollowerReport>(store, &key, &header, NOTE_BYTES_MAX)?
                 // The scope may be the very reason why a follower gets no files.
                 && (report.manifest.is_nil() || scope.prefixes().any(|own| covers(own, prefix.as_str())))
@@ -246,7 +246,7 @@ fn progress(
     let mut reports = BTreeMap::new();
     for key in &keys {
         // A hub takes only a site's own records, so nobody else can write with this origin.
-        if let Some(header) = store.head(key)?
+        if let Some(header) = store.head_now(key)?
             && header.origin == record.id
             && let Some(report) = parse::<FollowerReport>(store, key, &header, NOTE_BYTES_MAX)?
         {

@@ -40,11 +40,9 @@ impl Seen {
         Self(vec![Run(dot, dot)])
     }
 
-    /// Names the current records of `keys`. A retry can rebuild this, even after a restart.
-    pub(super) fn of_records<'a>(
-        store: &StoreReader,
-        keys: impl Iterator<Item = &'a Key>,
-    ) -> Result<Self, StorageError> {
+    /// Names the current records of `keys`. A retry can rebuild this, even after a restart. May
+    /// block.
+    pub(super) fn of_records(store: &StoreReader, keys: &[Key]) -> Result<Self, StorageError> {
         let mut runs: Vec<Run> = Vec::new();
         for key in keys {
             let Some(dot) = store.dot_of(key)? else { continue };

@@ -234,11 +234,10 @@ impl<'a> NodeStatus<'a> {
 /// Takes the snapshot that both `/cluster` and `/metrics` report.
 async fn status(node: &Handles) -> Cluster {
     let Handles { store, me, clock, .. } = node;
-    let room = store.blocking(|store| store.disk().room()).await;
+    let (room, counts) = store.blocking(|store| (store.disk().room(), store.counts())).await;
     let members = all_members(&node.members.borrow(), me);
     let peers = node.peers.borrow().clone();
     let fingerprint = store.fingerprint();
-    let counts = store.counts();
     let now = clock.now();
     let describe = |member: &Member, member_state| {
         if member.id == me.id {

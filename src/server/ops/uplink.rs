@@ -8,7 +8,7 @@ use super::Ops;
 use super::error::Error;
 use kvs_client::api::code::Code;
 use kvs_cluster::site::HubStream;
-use kvs_core::model::{Header, Key};
+use kvs_core::model::Dot;
 use kvs_store::feed::FeedPosition;
 use kvs_store::{NodeMode, WriteError};
 
@@ -29,16 +29,8 @@ impl Ops {
     }
 
     /// Whether this is a write of this site that no hub has yet.
-    pub(crate) fn is_unsent(&self, header: &Header) -> bool {
-        self.is_site() && self.store().is_unsent(header.dot)
-    }
-
-    /// Like [`Self::is_unsent`], for the current record of a key that the caller has listed.
-    pub(crate) fn is_key_unsent(&self, key: &Key) -> bool {
-        let store = self.store();
-        self.is_site()
-            && store.unsent() > 0
-            && matches!(store.dot_of(key), Ok(Some(dot)) if store.is_unsent(dot))
+    pub(crate) fn is_unsent(&self, dot: Dot) -> bool {
+        self.is_site() && self.store().is_unsent(dot)
     }
 
     /// See [`Site::note_quorum`](kvs_cluster::site::Site::note_quorum).

@@ -22,6 +22,7 @@ use crate::verify::verify;
 use crate::votes::visit_strong;
 use crate::{Disk, Store};
 use kvs_core::model::{Key, Timestamp, Version};
+use kvs_runtime::blocking;
 
 /// Files are copied and synced in steps of this size.
 const STEP_BYTES: u64 = 8 << 20;
@@ -47,7 +48,7 @@ pub struct Snapshot<'a> {
 
 impl Drop for Snapshot<'_> {
     fn drop(&mut self) {
-        self.checkpoint.remove();
+        blocking::run_in_place(|| self.checkpoint.remove());
     }
 }
 
@@ -135,11 +136,11 @@ impl Snapshot<'_> {
         let sequence = sequence.await?;
         let (checkpoint, now) = (self.checkpoint.clone(), shared.clock.now());
         // Unlike `Store::blocking`, this does not keep the store open at shutdown.
-        let verified = tokio::task::spawn_blocking(move || {
+        let verified = blocking::run(move || {
             let engine = Rocks::open_backup(&checkpoint.path(), COPY)?;
             Ok::<_, BackupError>((verified(&engine)?, is_confirmed(&engine, &groups, now)?))
         });
-        let (keys, is_confirmed) = verified.await.map_err(io::Error::other)??;
+        let (keys, is_confirmed) = verified.await?;
         let backup = Backup {
             format: FORMAT,
             sequence,

@@ -1,7 +1,8 @@
 //! An in-memory engine for tests and the simulator.
 //!
 //! Commits are atomic and scans see a snapshot, as with RocksDB. To simulate a restart, open a
-//! new store on the same engine.
+//! new store on the same engine. It acts as a disk without a cache, so that tests take the slow path
+//! of each read, and fail if a worker thread does.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::{Changes, Engine, Family, Fill, ScanVisitor, StorageError};
+use super::{Changes, Engine, Family, Fill, ScanVisitor, StorageError, require_wait};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
@@ -29,6 +30,7 @@ impl Memory {
 
 impl Engine for Memory {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        require_wait()?;
         Ok(self.entries().get(&(family, key.to_vec())).cloned())
     }
 
@@ -39,6 +41,7 @@ impl Engine for Memory {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
+        require_wait()?;
         let entries = self.entries();
         let from = (family, from.to_vec());
         for ((at, key), value) in entries.range((Bound::Included(from), Bound::Unbounded)) {

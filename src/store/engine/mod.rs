@@ -1,7 +1,8 @@
 //! The storage engine interface.
 //!
 //! Nodes use [`rocks`], while the simulator and many tests use `memory`. All writes come from a
-//! single writer, one commit at a time.
+//! single writer, one commit at a time. During a [`blocking::attempt`], a read that would need the
+//! disk fails with [`StorageError::WouldBlock`].
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
@@ -12,6 +13,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
+use kvs_runtime::blocking;
 use kvs_runtime::telemetry::EngineStats;
 
 /// A separate key space, stored as a column family in RocksDB.
@@ -105,6 +107,9 @@ pub enum StorageError {
     /// Storage is being reopened after a failure.
     #[error("storage is reopening")]
     Reopening,
+    /// The data is not in memory, which says nothing about whether it exists.
+    #[error("the read would have to wait for the disk")]
+    WouldBlock,
     /// The disk is full.
     #[error("the disk is full: {0}")]
     Full(String),
@@ -139,6 +144,17 @@ impl StorageError {
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Corrupt(_) | Self::Damaged { .. })
     }
+}
+
+/// Ends the [`blocking::attempt`] that this thread is making.
+fn would_block() -> StorageError {
+    blocking::give_up();
+    StorageError::WouldBlock
+}
+
+/// Fails unless this thread may wait for the disk.
+pub(super) fn require_wait() -> Result<(), StorageError> {
+    if blocking::may_wait() { Ok(()) } else { Err(would_block()) }
 }
 
 /// Separates damage, which a repair works around, from the errors that stop it.

@@ -113,6 +113,18 @@ fn forget_oldest(overlay: &mut Overlay<'_>, key: &Key, ring: &mut Revisions) {
     ring.count -= 1;
 }
 
+/// Reads the revision that [`push_revision`] will have to read, if any.
+pub(crate) fn prefetch_oldest(
+    engine: &dyn Engine,
+    key: &Key,
+    ring: Revisions,
+) -> Result<(), StorageError> {
+    if ring.large > 0 && ring.count == ring.slots {
+        engine.get(Family::History, &revision_key(key, ring, ring.numbers().start))?;
+    }
+    Ok(())
+}
+
 /// Returns the newest matching version of `key`, starting with `current`. Skips damaged
 /// revisions.
 pub(crate) fn find_version(

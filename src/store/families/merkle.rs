@@ -170,7 +170,7 @@ impl SavedTree {
         engine: &dyn Engine,
         tree: &crate::read::merkle::Tree,
     ) -> Result<(), StorageError> {
-        let (stored, leaves) = Self::load(engine, &tree.element_key())?;
+        let (stored, leaves) = Self::load(engine, &tree.key)?;
         assert_eq!((&stored.spans, stored.records), (&self.spans, self.records));
         assert!(leaves.is_sorted_by(|a, b| a.0 < b.0), "saved spans overlap");
         for (start, sums) in &leaves {
@@ -210,9 +210,9 @@ impl SpanChanges {
     /// Saves the next missing spans as they were before this batch.
     pub(crate) fn save_spans(&mut self, shared: &Shared, overlay: &mut Overlay<'_>) {
         self.drop_unusable_spans(shared, overlay);
-        let tree = shared.tree.read();
+        let tree = shared.tree();
         let mut saved = shared.saved_tree.lock();
-        let key = tree.element_key();
+        let key = &shared.merkle_key;
         let added = &mut self.added;
         // A second step could wrap around and overlap the first.
         if !added.is_empty() {
@@ -237,7 +237,7 @@ impl SpanChanges {
                 stored.push((sums.all, live, leaves.peek().map(|(end, _)| *end)));
             }
             let mut value = codec::encode(&stored);
-            value.extend(checksum(&key, start, &value));
+            value.extend(checksum(key, start, &value));
             overlay.put(Family::Merkle, start, &value);
             let end = leaves.peek().map(|(end, _)| Box::from(*end));
             let records = stored.iter().map(|(all, ..)| all.count).sum();
@@ -283,7 +283,7 @@ impl SpanChanges {
 impl Shared {
     /// Whether a start would read more than `limit` records, and storage can accept spans.
     pub(crate) fn should_save_tree(&self, limit: u64) -> bool {
-        let records = self.tree.read().merkle.root().all.count;
+        let records = self.root.lock().sum.count;
         let unsaved = records.saturating_sub(self.saved_tree.lock().records);
         records > self.settings.unsaved_records_max
             && unsaved > limit

@@ -263,8 +263,9 @@ impl<'a> WriteBatch<'a> {
             self.finish_commit();
             self.shared.disk().note_values(self.overlay.value_bytes);
             // Readers can see the changes before the engine returns, so warn them first.
-            self.shared.scans.lock().announce(self.pending.records.keys().cloned().collect());
-            self.shared.recent.begin_change(self.pending.records.keys());
+            let keys: Arc<[Key]> = self.pending.records.keys().cloned().collect();
+            self.shared.scans.lock().begin_change(keys.clone());
+            self.shared.recent.begin_change(&keys);
             self.overlay.commit().map_err(|error| match (&error, self.pending.feed.first()) {
                 (StorageError::NoDescriptor(_), Some(first)) => {
                     CommitError::NoDescriptor { error, at: first.position }

@@ -108,7 +108,10 @@ impl WriteBatch<'_> {
         match &stored.body {
             Body::Inline(value) => Ok(value.clone()),
             Body::Apart(name) => {
-                let value = self.overlay.get(Family::Values, &blob_key(key, name))?;
+                let value = match self.shared.recent.value(key, &stored.header.content) {
+                    Some(cached) => Some(cached),
+                    None => self.overlay.get(Family::Values, &blob_key(key, name))?,
+                };
                 self.overlay.bytes += value.as_ref().map_or(0, Bytes::len);
                 value.ok_or_else(|| missing_value(key))
             }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
+use super::merkle::KeyBounds;
 use kvs_core::model::Key;
 
 /// The keys of each commit, in order.
@@ -14,7 +15,7 @@ type Commits = Mutex<Vec<Arc<[Key]>>>;
 
 #[derive(Default)]
 pub(crate) struct RunningScans {
-    /// The keys of the latest commit, which the Merkle tree may not show yet.
+    /// The keys of the commit that the Merkle tree does not show yet, if any.
     latest: Arc<[Key]>,
     scans: Vec<Weak<Commits>>,
 }
@@ -23,11 +24,21 @@ pub(crate) struct ChangedKeys(Arc<Commits>);
 
 impl RunningScans {
     /// The writer calls this before each commit.
-    pub(crate) fn announce(&mut self, keys: Arc<[Key]>) {
+    pub(crate) fn begin_change(&mut self, keys: Arc<[Key]>) {
         for scan in self.scans.iter().filter_map(Weak::upgrade) {
             scan.lock().push(keys.clone());
         }
         self.latest = keys;
+    }
+
+    /// The writer calls this once it has locked the Merkle tree to apply the commit.
+    pub(crate) fn end_change(&mut self) {
+        self.latest = Arc::default();
+    }
+
+    /// Whether the Merkle tree may lack a change in `[from, to)` that reads can already see.
+    pub(crate) fn is_changing(&self, (from, to): KeyBounds<'_>) -> bool {
+        first_from(&self.latest, from).is_some_and(|key| to.is_none_or(|to| key.as_bytes() < to))
     }
 
     /// A scan calls this before it takes its snapshot.
@@ -42,10 +53,10 @@ impl RunningScans {
 impl ChangedKeys {
     /// Returns the first changed key that is not before `from`.
     pub(crate) fn first_from(&self, from: &[u8]) -> Option<Key> {
-        let commits = self.0.lock();
-        let firsts = commits
-            .iter()
-            .filter_map(|keys| keys.get(keys.partition_point(|key| key.as_bytes() < from)));
-        firsts.min().cloned()
+        self.0.lock().iter().filter_map(|keys| first_from(keys, from)).min().cloned()
     }
+}
+
+fn first_from<'a>(keys: &'a [Key], from: &[u8]) -> Option<&'a Key> {
+    keys.get(keys.partition_point(|key| key.as_bytes() < from))
 }

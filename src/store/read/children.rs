@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use crate::{Page, StorageError, Store};
-use kvs_core::model::{Key, Prefix, Version};
+use kvs_core::model::{Dot, Header, Key, Prefix, Version};
 
 /// A child's position in a listing. Keys sort as `name` and directories as `name/`. The same name
 /// can appear as both.
@@ -41,6 +41,22 @@ pub struct ChildEntry {
     pub place: ChildPlace,
     /// The version of a key's live value; `None` for a directory.
     pub version: Option<Version>,
+    /// The dot of that value.
+    pub dot: Option<Dot>,
+}
+
+impl ChildEntry {
+    /// A key, with the header of its live value.
+    #[must_use]
+    pub fn of_key(key: Key, header: &Header) -> Self {
+        Self { place: ChildPlace::Key(key), version: Some(header.version), dot: Some(header.dot) }
+    }
+
+    /// A directory.
+    #[must_use]
+    pub fn of_dir(dir: Key) -> Self {
+        Self { place: ChildPlace::Dir(dir), version: None, dot: None }
+    }
 }
 
 impl Store {
@@ -77,14 +93,13 @@ impl Store {
                     return ControlFlow::Break(());
                 }
                 let Some(dir) = prefix.directory(&key) else {
-                    let version = Some(stored.header.version);
-                    items.push(ChildEntry { place: ChildPlace::Key(key), version });
+                    items.push(ChildEntry::of_key(key, &stored.header));
                     return ControlFlow::Continue(());
                 };
                 // Seek past the rest of the directory instead of reading it.
-                let place = ChildPlace::Dir(dir);
-                next = Some(place.end());
-                items.push(ChildEntry { place, version: None });
+                let child = ChildEntry::of_dir(dir);
+                next = Some(child.place.end());
+                items.push(child);
                 ControlFlow::Break(())
             })?;
         }

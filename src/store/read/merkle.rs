@@ -75,12 +75,32 @@ impl Total for RangeSums {
     }
 }
 
-/// The Merkle tree and the record counts.
+/// What the whole tree adds up to. It has a lock of its own, which is never held during a disk read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Root {
+    pub sum: Sum,
+    pub counts: Counts,
+}
+
+impl Root {
+    pub(crate) fn follow(&mut self, deltas: &[Delta<Summand>]) {
+        for Delta { key, old, new } in deltas {
+            if let Some(old) = old {
+                self.sum.remove(&old.element);
+                self.counts.remove(key, old.is_dead);
+            }
+            if let Some(new) = new {
+                self.sum.add(&new.element);
+                self.counts.add(key, new.is_dead);
+            }
+        }
+    }
+}
+
+/// The Merkle tree, with the key that hashes its elements.
 pub(crate) struct Tree {
     pub merkle: MerkleTree<RangeSums>,
-    /// Excludes the internal keys.
-    pub counts: Counts,
-    pub(super) key: ElementKey,
+    pub key: ElementKey,
 }
 
 /// Visits the records in `[from, to)` in key order without copying their values.
@@ -136,12 +156,15 @@ impl Tree {
         for (start, sums) in leaves {
             merkle.append_block(&start, &sums);
         }
-        let mut tree = Self { merkle, counts: Counts::default(), key: key.clone() };
+        Ok(Self { merkle, key: key.clone() })
+    }
+
+    /// The counts exclude the internal keys. No writes may be in progress.
+    pub(crate) fn root(&self, engine: &dyn Engine) -> Root {
         // Counts that are a little too high are no reason to refuse a start.
-        let RangeSums { all, live } =
-            tree.client_sums(engine).unwrap_or_else(|_| tree.merkle.root());
-        tree.counts = Counts { keys: live.count, tombstones: all.count - live.count };
-        Ok(tree)
+        let RangeSums { all, live } = self.client_sums(engine).unwrap_or(self.merkle.root());
+        let counts = Counts { keys: live.count, tombstones: all.count - live.count };
+        Root { sum: self.merkle.root().all, counts }
     }
 
     /// Sums all keys that are not internal.
@@ -155,11 +178,6 @@ impl Tree {
             );
         }
         Ok(sums)
-    }
-
-    /// The secret key used to hash the Merkle tree's elements.
-    pub(crate) fn element_key(&self) -> ElementKey {
-        self.key.clone()
     }
 
     /// Applies a commit that is already visible in `engine`. After an error, the tree is
@@ -222,7 +240,7 @@ impl Counts {
         *self.of(is_dead) += u64::from(!Key::names_internal(key));
     }
 
-    pub(crate) fn remove(&mut self, key: &[u8], is_dead: bool) {
+    fn remove(&mut self, key: &[u8], is_dead: bool) {
         if Key::names_internal(key) {
             return;
         }

@@ -1,7 +1,8 @@
 //! The read path: single keys here, and ranges in [`scan`] and [`children`]. The [Merkle
 //! tree](merkle) and the cache of [`recent`] records live in memory.
 //!
-//! Reads go straight to the engine and never wait for the writer.
+//! Reads never wait for the writer. A read of one key stays on its worker thread if it finds
+//! everything in memory, and otherwise moves to a blocking thread; see [`Store::read`].
 
 pub(super) mod changed;
 pub(super) mod children;
@@ -14,11 +15,19 @@ pub(super) mod site_reports;
 
 use bytes::Bytes;
 
-use super::engine::{Family, ScanStep, ValueLookup};
+use super::engine::{Family, ScanStep, ValueLookup, require_wait};
 use super::families::records::blob_key;
 use super::families::stored::{Body, Stored};
 use super::{Entry, Shared, StorageError, Store, missing_value};
 use kvs_core::model::{Dot, Header, Key, Record, Timestamp};
+
+/// Whether a value that had to be read from the engine is cached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Caching {
+    Fill,
+    /// For reads that go through much data once, and would only evict what is in use.
+    Bypass,
+}
 
 impl Store {
     /// Returns the live value of `key`. Large values are read on a blocking thread.
@@ -26,7 +35,7 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub async fn get(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
-        while let Some(entry) = self.peek(key)? {
+        while let Some(entry) = self.peek(key).await? {
             if entry.body.is_some() {
                 return Ok(Some(entry));
             }
@@ -40,8 +49,14 @@ impl Store {
         Ok(None)
     }
 
-    fn living(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
-        Ok(self.shared.stored(key)?.filter(|stored| stored.is_live(self.shared.now())))
+    /// Calls [`Self::read`] for one key.
+    pub(crate) async fn read_key<T: Send + 'static>(
+        &self,
+        key: &Key,
+        work: impl Fn(&Shared, &Key) -> T + Send + 'static,
+    ) -> T {
+        let key = key.clone();
+        self.read(move |store| work(&store.shared, &key)).await
     }
 
     /// The blocking version of [`Self::get`].
@@ -54,11 +69,12 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn peek(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
-        let Some(mut stored) = self.living(key)? else { return Ok(None) };
-        self.shared
-            .inline_small(key, &mut stored, &|at| self.shared.engine.get(Family::Values, at))?;
-        Ok(Some(stored.into_entry()))
+    pub async fn peek(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
+        self.read_key(key, |shared, key| {
+            let found = shared.living(key)?.map(|it| shared.with_small_value(key, it));
+            Ok(found.transpose()?.map(Stored::into_entry))
+        })
+        .await
     }
 
     /// Returns when a key that was found absent lost its value, if this node has a record of it. If
@@ -66,8 +82,8 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn absent_since(&self, key: &Key) -> Result<Option<Timestamp>, StorageError> {
-        Ok(self.shared.stored(key)?.map(|stored| {
+    pub async fn absent_since(&self, key: &Key) -> Result<Option<Timestamp>, StorageError> {
+        Ok(self.read_key(key, Shared::stored).await?.map(|stored| {
             let written = stored.header.version.timestamp;
             if stored.is_live(self.shared.now()) {
                 return written.next();
@@ -76,7 +92,7 @@ impl Store {
         }))
     }
 
-    /// The dot of the record of `key`, live or dead.
+    /// The dot of the record of `key`, live or dead. May block.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
@@ -88,8 +104,16 @@ impl Store {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn head(&self, key: &Key) -> Result<Option<Header>, StorageError> {
-        Ok(self.living(key)?.map(|stored| stored.header))
+    pub async fn head(&self, key: &Key) -> Result<Option<Header>, StorageError> {
+        Ok(self.read_key(key, Shared::living).await?.map(|stored| stored.header))
+    }
+
+    /// The blocking version of [`Self::head`].
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn head_now(&self, key: &Key) -> Result<Option<Header>, StorageError> {
+        Ok(self.shared.living(key)?.map(|stored| stored.header))
     }
 
     /// Returns the record of `key`, live or dead.
@@ -97,9 +121,10 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub async fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
-        let Some(mut stored) = self.shared.stored(key)? else { return Ok(None) };
-        self.shared
-            .inline_small(key, &mut stored, &|at| self.shared.engine.get(Family::Values, at))?;
+        let found = self.read_key(key, |shared, key| {
+            shared.stored(key)?.map(|it| shared.with_small_value(key, it)).transpose()
+        });
+        let Some(stored) = found.await? else { return Ok(None) };
         if let Body::Inline(body) = stored.body {
             return Ok(Some(Record { header: stored.header, body }));
         }
@@ -136,18 +161,41 @@ impl Shared {
             .transpose()
     }
 
-    /// Moves a small value into its record, if it is among the `values`.
+    fn living(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
+        Ok(self.stored(key)?.filter(|stored| stored.is_live(self.now())))
+    }
+
+    /// Calls [`Self::inline_small`] for a single record.
+    pub(super) fn with_small_value(
+        &self,
+        key: &Key,
+        mut stored: Stored,
+    ) -> Result<Stored, StorageError> {
+        let values = |at: &[u8]| self.engine.get(Family::Values, at);
+        self.inline_small(key, &mut stored, &values, Caching::Fill)?;
+        Ok(stored)
+    }
+
+    /// Moves a small value into its record, if it is cached or among the `values`.
     fn inline_small(
         &self,
         key: &Key,
         stored: &mut Stored,
         values: &ValueLookup<'_>,
+        caching: Caching,
     ) -> Result<(), StorageError> {
-        if let Body::Apart(name) = &stored.body
-            && self.settings.is_small(&stored.header)
-            && let Some(value) = values(&blob_key(key, name))?
-        {
-            stored.body = Body::Inline(value);
+        let Stored { header, body, .. } = stored;
+        let Body::Apart(name) = body else { return Ok(()) };
+        if !self.settings.is_small(header) {
+            return Ok(());
+        }
+        if let Some(cached) = self.recent.value(key, &header.content) {
+            *body = Body::Inline(cached);
+        } else if let Some(value) = values(&blob_key(key, name))? {
+            if caching == Caching::Fill {
+                self.recent.insert_value(key, &header.content, &value);
+            }
+            *body = Body::Inline(value);
         }
         Ok(())
     }
@@ -187,9 +235,17 @@ impl Shared {
     pub(super) fn value(&self, key: &Key, stored: &Stored) -> Result<Option<Bytes>, StorageError> {
         match &stored.body {
             Body::Inline(body) => Ok(Some(body.clone())),
-            Body::Apart(name) => self.large_reads.run(stored.header.content.size(), || {
-                self.engine.get(Family::Values, &blob_key(key, name))
-            }),
+            Body::Apart(name) => {
+                let content = &stored.header.content;
+                if !self.settings.is_small(&stored.header) {
+                    // Even from memory, copying it could hold up a worker thread.
+                    require_wait()?;
+                } else if let Some(cached) = self.recent.value(key, content) {
+                    return Ok(Some(cached));
+                }
+                let read = || self.engine.get(Family::Values, &blob_key(key, name));
+                self.large_reads.run(content.size(), read)
+            }
         }
     }
 

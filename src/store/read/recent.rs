@@ -1,20 +1,23 @@
-//! A cache of recently read and written records, in encoded form.
+//! A cache of recently used records, in encoded form, and of the small values that are stored apart
+//! from them.
 //!
-//! The cache is never stale. The writer evicts a batch's keys before it commits and inserts the new
-//! records after it publishes. Reads in between are not cached, since they might return the old
-//! record.
+//! The cache is never stale. The writer evicts a batch's records before it commits, and inserts the
+//! new ones after it publishes. Reads of those keys in between are not cached, since they might
+//! return the old record. A value needs no such care: it is cached with its hash, and only returned
+//! for a header that has the same hash.
 
 use std::hash::{BuildHasher, DefaultHasher, Hasher};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quick_cache::Weighter;
 use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
 
 #[cfg(any(test, feature = "test-util"))]
 use crate::{StorageError, engine::Engine, engine::Family};
-use kvs_core::model::Key;
+use kvs_core::model::{Content, Key};
 use kvs_runtime::clock::Clock;
 
 /// The bookkeeping overhead per entry.
@@ -23,16 +26,23 @@ const ENTRY_BYTES: usize = 160;
 const USUAL_BYTES: u64 = 512;
 
 pub(crate) struct Recent {
-    records: Cache<Key, Bytes, RecordWeigher, Seeded, DefaultLifecycle<Key, Bytes>>,
-    /// Set from the start of a commit until it is published.
-    changes: AtomicBool,
+    entries: Cache<Name, Bytes, EntryWeigher, Seeded, DefaultLifecycle<Name, Bytes>>,
+    /// The keys of a commit, in order, from its start until it is published.
+    changing: Mutex<Arc<[Key]>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Hash)]
+enum Name {
+    Record(Key),
+    /// The entry is the value's hash, followed by the value.
+    Value(Key),
 }
 
 #[derive(Clone)]
-struct RecordWeigher;
+struct EntryWeigher;
 
-impl Weighter<Key, Bytes> for RecordWeigher {
-    fn weight(&self, key: &Key, entry: &Bytes) -> u64 {
+impl Weighter<Name, Bytes> for EntryWeigher {
+    fn weight(&self, (Name::Record(key) | Name::Value(key)): &Name, entry: &Bytes) -> u64 {
         (ENTRY_BYTES + key.as_bytes().len() + entry.len()) as u64
     }
 }
@@ -58,29 +68,26 @@ impl Recent {
         let life = DefaultLifecycle::default();
         let count = usize::try_from(bytes_max / USUAL_BYTES).unwrap_or(usize::MAX);
         Self {
-            records: Cache::with(count, bytes_max, RecordWeigher, Seeded(seed), life),
-            changes: AtomicBool::new(false),
+            entries: Cache::with(count, bytes_max, EntryWeigher, Seeded(seed), life),
+            changing: Mutex::default(),
         }
     }
 
-    /// Looks up `key` in the cache only. The writer uses this between commits.
+    /// Looks up the record of `key` in the cache only. The writer uses this between commits.
     pub(crate) fn get(&self, key: &Key) -> Option<Bytes> {
-        self.records.get(key)
+        self.entries.get(&Name::Record(key.clone()))
     }
 
-    /// Looks up `key`, falling back to `read` on a miss.
+    /// Looks up the record of `key`, falling back to `read` on a miss.
     pub(crate) fn or_read<E>(
         &self,
         key: &Key,
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
     ) -> Result<Option<Bytes>, E> {
-        if self.changes() {
-            return self.records.get(key).map_or_else(read, |held| Ok(Some(held)));
-        }
-        match self.records.get_value_or_guard(key, Some(Duration::ZERO)) {
+        match self.entries.get_value_or_guard(&Name::Record(key.clone()), Some(Duration::ZERO)) {
             GuardResult::Value(held) => Ok(Some(held)),
-            // Check again now that we have the guard. Any later commit will invalidate it.
-            GuardResult::Guard(place) if !self.changes() => {
+            // Check this only now that we have the guard. Any later commit will invalidate it.
+            GuardResult::Guard(place) if !self.is_changing(key) => {
                 let found = read()?;
                 if let Some(found) = &found {
                     // This fails harmlessly if the writer has since evicted the key.
@@ -92,40 +99,62 @@ impl Recent {
         }
     }
 
-    fn changes(&self) -> bool {
-        self.changes.load(Ordering::SeqCst)
+    fn is_changing(&self, key: &Key) -> bool {
+        self.changing.lock().binary_search(key).is_ok()
     }
 
-    /// Evicts `keys` and suspends caching ahead of a commit.
-    pub(crate) fn begin_change<'a>(&self, keys: impl Iterator<Item = &'a Key>) {
-        self.changes.store(true, Ordering::SeqCst);
-        for key in keys {
-            self.records.remove(key);
+    /// Returns the value of `key` that has this `content`, if it is cached.
+    pub(crate) fn value(&self, key: &Key, content: &Content) -> Option<Bytes> {
+        let Content::Value { hash, .. } = content else { return None };
+        let entry = self.entries.get(&Name::Value(key.clone()))?;
+        entry.starts_with(hash).then(|| entry.slice(hash.len()..))
+    }
+
+    /// Caches `value` in place of any other value of `key`.
+    pub(crate) fn insert_value(&self, key: &Key, content: &Content, value: &[u8]) {
+        if let Content::Value { hash, .. } = content {
+            self.entries.insert(Name::Value(key.clone()), [hash, value].concat().into());
         }
     }
 
-    /// Inserts the committed records and resumes caching. `None` marks a removed record.
+    /// Evicts the records of `keys`, which are in order, and keeps them out until the commit ends.
+    pub(crate) fn begin_change(&self, keys: &Arc<[Key]>) {
+        *self.changing.lock() = keys.clone();
+        for key in keys.iter() {
+            self.entries.remove(&Name::Record(key.clone()));
+        }
+    }
+
+    /// Inserts the committed records. `None` marks a removed record.
     pub(crate) fn end_change(&self, records: impl Iterator<Item = (Key, Option<Bytes>)>) {
         for (key, entry) in records {
             if let Some(entry) = entry {
-                self.records.insert(key, entry);
+                self.entries.insert(Name::Record(key), entry);
             }
         }
-        self.changes.store(false, Ordering::SeqCst);
+        *self.changing.lock() = Arc::default();
     }
 
     /// Clears the cache after a reopen, which may have changed the engine's contents.
     pub(crate) fn forget(&self) {
-        self.records.clear();
-        self.changes.store(false, Ordering::SeqCst);
+        self.entries.clear();
+        *self.changing.lock() = Arc::default();
     }
 
-    /// Panics if a cached record differs from the one in `engine`.
+    /// Panics if a cached record differs from the one in `engine`, or a value from its hash.
     #[cfg(any(test, feature = "test-util"))]
     pub(crate) fn check_invariants(&self, engine: &dyn Engine) -> Result<(), StorageError> {
-        for (key, entry) in self.records.iter() {
-            let stored = engine.get(Family::Records, key.as_bytes())?;
-            assert_eq!(stored.as_ref(), Some(&entry), "{key} is stale in the cache");
+        for (name, entry) in self.entries.iter() {
+            match name {
+                Name::Record(key) => {
+                    let stored = engine.get(Family::Records, key.as_bytes())?;
+                    assert_eq!(stored.as_ref(), Some(&entry), "{key} is stale in the cache");
+                }
+                Name::Value(key) => {
+                    let (hash, value) = entry.split_at(blake3::OUT_LEN);
+                    assert_eq!(hash, blake3::hash(value).as_bytes(), "{key} has a wrong value");
+                }
+            }
         }
         Ok(())
     }
@@ -148,7 +177,7 @@ mod tests {
         // The commit starts just as a reader fetches the old record.
         let other = Key::parse("b").unwrap();
         let found = recent.or_read(&other, || {
-            recent.begin_change([&key, &other].into_iter());
+            recent.begin_change(&[key.clone(), other.clone()].into());
             read_old()
         });
         assert_eq!((found, recent.get(&other)), (Ok(old.clone()), None));

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::merkle;
+use super::{Caching, merkle};
 use crate::engine::ScanStep;
 use crate::families::stored::{Body, Stored};
 use crate::{StorageError, SyncSessions, checked_key};
@@ -25,19 +25,19 @@ impl Replica for SyncSessions<'_> {
     type Error = StorageError;
 
     fn root(&self) -> Sum {
-        self.store.shared.tree.read().merkle.root().all
+        self.store.shared.root.lock().sum
     }
 
     fn place(&self, key: &[u8]) -> TreePlace {
-        self.store.shared.tree.read().merkle.place(key)
+        self.store.shared.merkle_key.place(key)
     }
 
     fn height(&self) -> u8 {
-        self.store.shared.tree.read().merkle.height()
+        self.store.shared.tree().merkle.height()
     }
 
     fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
-        self.store.shared.tree.read().merkle.boundaries(level, from, to, most)
+        self.store.shared.tree().merkle.boundaries(level, from, to, most)
     }
 
     fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, StorageError> {
@@ -50,7 +50,7 @@ impl Replica for SyncSessions<'_> {
         from: &[u8],
         to: Option<&[u8]>,
     ) -> Result<Vec<BlockSum>, StorageError> {
-        let tree = self.store.shared.tree.read();
+        let tree = self.store.shared.tree();
         let subranges = tree.merkle.subranges(level, from, to, &mut |from, to| {
             merkle::leaf_sums(self.store.shared.engine.as_ref(), &tree.key, from, to)
         })?;
@@ -63,7 +63,7 @@ impl Replica for SyncSessions<'_> {
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        let element_key = self.store.shared.tree.read().element_key();
+        let element_key = &self.store.shared.merkle_key;
         merkle::visit_headers(self.store.shared.engine.as_ref(), from, to, |key, summary| {
             let id: ShortId = element_key.element(key, &summary.header.hash()).short();
             visit(ListedRecord { key, id, bytes: summary.header.content.size() })
@@ -81,7 +81,7 @@ impl Replica for SyncSessions<'_> {
         self.store.shared.scan_with_values(from, to, |at, bytes, values| {
             let mut stored = Stored::decode_for(at, &Bytes::copy_from_slice(bytes))?;
             let key = checked_key(at)?;
-            self.store.shared.inline_small(&key, &mut stored, values)?;
+            self.store.shared.inline_small(&key, &mut stored, values, Caching::Bypass)?;
             if let Body::Inline(body) = stored.body.clone()
                 && take(key, Record { header: sendable(stored, high_water)?, body })
             {
@@ -107,7 +107,6 @@ impl Replica for SyncSessions<'_> {
     }
 
     fn id(&self, key: &Key, header: &Header) -> ShortId {
-        let tree = self.store.shared.tree.read();
-        tree.merkle.element(key.as_bytes(), &header.hash()).short()
+        self.store.shared.merkle_key.element(key.as_bytes(), &header.hash()).short()
     }
 }

@@ -1,23 +1,27 @@
 //! Range reads for clients.
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use uuid::Uuid;
 
+use super::Caching;
 use super::changed::ChangedKeys;
 use super::merkle::{self, RangeSums};
 use crate::engine::ScanStep;
 use crate::families::stored::{Body, Stored};
 use crate::feed::Scope;
-use crate::{Entry, Page, Shared, StorageError, Store, WriteError, checked_key};
+use crate::{Entry, Obstacle, Page, Shared, StorageError, Store, WriteError, checked_key};
 use kvs_core::model::site::covers;
-use kvs_core::model::{Header, Key, Prefix, Timestamp};
-use kvs_core::proto::merkle::Sum;
+use kvs_core::model::{Header, Key, Prefix, SiteScope, Timestamp};
+use kvs_core::proto::merkle::{LEAF_RECORDS, Sum};
 use kvs_core::proto::wire;
 
 /// After this many dead records in a row, a scan asks the Merkle tree where to continue.
 const DEAD_RUN_MAX: usize = 32;
+/// Up to about this many records, hashing them all costs less than asking the Merkle tree for a tag.
+const SMALL_RANGE_RECORDS: usize = 256;
 
 impl Shared {
     /// Visits the records from `from` up to `end` that are live at `now`, in key order and from
@@ -32,15 +36,15 @@ impl Shared {
         now: Timestamp,
         visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        self.visit_live_with((from, end), now, false, visit)
+        self.visit_live_with((from, end), now, None, visit)
     }
 
-    /// Like [`Self::visit_live`]. `with_values`, it makes all small values inline.
+    /// Like [`Self::visit_live`]. With `values`, it makes all small values inline.
     fn visit_live_with(
         &self,
         (from, end): merkle::KeyBounds<'_>,
         now: Timestamp,
-        with_values: bool,
+        values: Option<Caching>,
         mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
         let changed = self.scans.lock().register();
@@ -49,7 +53,7 @@ impl Shared {
         let may_skip = !self.may_revive(now);
         let scope = self.sites.scope();
         let mut dead_run = 0;
-        self.scan_with_values(from, end, |key, bytes, values| {
+        self.scan_with_values(from, end, |key, bytes, lookup| {
             if key.starts_with(b".kvs/") {
                 return Ok(ScanStep::Seek(merkle::AFTER_INTERNAL.to_vec()));
             } else if Key::names_internal(key) {
@@ -66,8 +70,8 @@ impl Shared {
             if scope.as_ref().is_some_and(|scope| !scope.reads(&key)) {
                 return Ok(ScanStep::Next);
             }
-            if with_values {
-                self.inline_small(&key, &mut stored, values)?;
+            if let Some(caching) = values {
+                self.inline_small(&key, &mut stored, lookup, caching)?;
             }
             Ok(if visit(key, stored).is_break() { ScanStep::Stop } else { ScanStep::Next })
         })
@@ -75,7 +79,7 @@ impl Shared {
 
     /// Finds the first place from `key` on where a scan's snapshot may have a live record.
     fn skip_dead(&self, key: &[u8], end: Option<&[u8]>, changed: &ChangedKeys) -> ScanStep {
-        let tree = self.tree.read();
+        let tree = self.tree();
         let live = tree.merkle.seek(key, end, |sums| sums.live.count > 0);
         // Without this, a page could show only one half of a transaction.
         let changed = changed.first_from(key);
@@ -130,7 +134,7 @@ impl Store {
             shared.visit_live_with(
                 (&from, end.as_deref()),
                 shared.now(),
-                with_values,
+                with_values.then_some(Caching::Fill),
                 |key, stored: Stored| visit(&mut state, key, stored.into_entry()),
             )?;
             Ok(state)
@@ -152,27 +156,41 @@ impl Store {
     /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag
     /// before reading the values. Only a few Merkle leaves are read from disk.
     ///
-    /// Returns `None` while storage is not writable, because expired values cannot be removed from
-    /// the Merkle tree then.
+    /// Returns `None` if the Merkle tree has to catch up first, and the writer has failed or hangs.
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
     pub async fn range_tag(&self, prefix: &Prefix) -> Result<Option<Uuid>, StorageError> {
-        if self.settle().await.is_err() {
-            return Ok(None);
-        }
         let from = prefix.first();
         let to = prefix.end();
+        if !self.settle((&from, to.as_deref())).await {
+            return Ok(None);
+        }
         let mut sums = self.blocking(move |store| store.client_sums(&from, to.as_deref())).await?;
-        // A site's scope can hide a value and show it again, without changing its record.
-        if let Some(scope) = self
-            .site()
-            .scope()
-            .filter(|scope| !scope.prefixes().any(|own| covers(own, prefix.as_str())))
-        {
+        if let Some(scope) = self.scope_within(prefix) {
             sums.live.add(&self.shared.merkle_key.element(&wire::encode(&scope), &[0; 32]));
         }
         Ok(Some(merkle::tag_of(&sums.live)))
+    }
+
+    /// Returns this site's scope if it lacks a part of `prefix`. The scope can then hide a value and
+    /// show it again, without changing its record.
+    fn scope_within(&self, prefix: &Prefix) -> Option<Arc<SiteScope>> {
+        let scope = self.site().scope();
+        scope.filter(|scope| !scope.prefixes().any(|own| covers(own, prefix.as_str())))
+    }
+
+    /// Guesses, without reading the disk, whether a page of `limit` entries holds all of `prefix`, and
+    /// [`Self::tag_of`] is the cheapest way to its tag.
+    #[must_use]
+    pub fn is_small_range(&self, prefix: &Prefix, limit: usize) -> bool {
+        let leaves_max = limit.min(SMALL_RANGE_RECORDS) / LEAF_RECORDS;
+        let (from, to) = (prefix.first(), prefix.end());
+        let is_small = |tree: &merkle::Tree| {
+            tree.merkle.boundaries(1, &from, to.as_deref(), leaves_max + 1) <= leaves_max
+        };
+        self.scope_within(prefix).is_none()
+            && self.shared.tree.try_read().is_some_and(|tree| is_small(&tree))
     }
 
     /// Returns what [`Self::range_tag`] gives for a range with exactly these live values.
@@ -184,20 +202,29 @@ impl Store {
         merkle::tag_of(&sum)
     }
 
-    /// Waits until the Merkle tree reflects every visible write and every expiry so far.
-    async fn settle(&self) -> Result<(), WriteError> {
-        // The empty job is a barrier: once it completes, all earlier commits have been published.
-        self.run(None, |_| Ok(())).await?;
-        while self.shared.is_due() {
-            if !self.maintenance().sweep().await?.more {
-                break;
-            }
+    /// Waits until the Merkle tree reflects every visible write to `range`, and every expiry so far.
+    /// Returns `false` if the writer has failed or hangs.
+    async fn settle(&self, range: merkle::KeyBounds<'_>) -> bool {
+        let has_failed = !matches!(self.disk().obstacle(), None | Some(Obstacle::Low { .. }));
+        // A sweep stops being due while its keys still count as changing, so the order matters.
+        if !has_failed && !self.shared.is_due() && !self.shared.scans.lock().is_changing(range) {
+            return true;
         }
-        Ok(())
+        let catch_up = async {
+            // The empty job is a barrier: once it completes, all earlier commits have been published.
+            self.run(None, |_| Ok(())).await?;
+            while self.shared.is_due() && self.maintenance().sweep().await?.more {}
+            Ok::<_, WriteError>(())
+        };
+        tokio::select! {
+            biased;
+            () = self.until_hanging() => false,
+            caught_up = catch_up => caught_up.is_ok(),
+        }
     }
 
     pub(crate) fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
-        let tree = self.shared.tree.read();
+        let tree = self.shared.tree();
         let engine = self.shared.engine.as_ref();
         tree.merkle.sum(from, to, &mut |from, to| merkle::leaf_sums(engine, &tree.key, from, to))
     }
@@ -205,7 +232,7 @@ impl Store {
     /// Sums the range of a prefix. The empty one leaves out the internal keys.
     fn client_sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
         if from.is_empty() && to.is_none() {
-            return self.shared.tree.read().client_sums(self.shared.engine.as_ref());
+            return self.shared.tree().client_sums(self.shared.engine.as_ref());
         }
         self.sums(from, to)
     }
@@ -232,8 +259,10 @@ impl Store {
             found.push((key, stored));
             ControlFlow::Continue(())
         };
-        let (now, with_values) = (self.shared.now(), content_bytes_max.is_some());
-        self.shared.visit_live_with((&from, prefix.end().as_deref()), now, with_values, visit)?;
+        // However much an export reads, only its first page gets into the cache.
+        let caching = if after.is_none() { Caching::Fill } else { Caching::Bypass };
+        let (now, values) = (self.shared.now(), content_bytes_max.map(|_| caching));
+        self.shared.visit_live_with((&from, prefix.end().as_deref()), now, values, visit)?;
 
         // Large values need a second read and may have grown or expired since the scan, so the
         // size limit is applied again.

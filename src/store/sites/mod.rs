@@ -98,11 +98,20 @@ impl HubSide<'_> {
 
 impl SharedRanges<'_> {
     /// Reads the record of `key` in order to send it. A value above `value_bytes_max` is left out.
-    /// May block.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data, and on a site if the record may yet be restamped.
-    pub fn offer(self, key: Key, value_bytes_max: usize) -> Result<Option<Offer>, StorageError> {
+    pub async fn offer(
+        self,
+        key: Key,
+        value_bytes_max: usize,
+    ) -> Result<Option<Offer>, StorageError> {
+        let read =
+            move |store: &Store| store.shared_ranges().offer_now(key.clone(), value_bytes_max);
+        self.store.read(read).await
+    }
+
+    fn offer_now(self, key: Key, value_bytes_max: usize) -> Result<Option<Offer>, StorageError> {
         let Some(stored) = self.store.shared.stored(&key)? else { return Ok(None) };
         // A hub uses `release` instead, because it may have no peer to confirm its clock.
         if self.store.shared.is_site()

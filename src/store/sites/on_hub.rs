@@ -17,6 +17,7 @@ use crate::families::feed::Cause;
 use crate::families::records::has_value;
 use crate::families::stored::Stored;
 use crate::families::{WriteBatch, scan_while};
+use crate::write::prefetch::Prefetch;
 use crate::{HubSide, Settings, StorageError, WriteError, checked_key};
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Content, Dot, Header, Share, SiteNumber, Timestamp};
@@ -84,6 +85,8 @@ impl HubSide<'_> {
         site_clock: ClockReading,
         offers: Vec<Offer>,
     ) -> Result<Vec<PushResult>, WriteError> {
+        let reads = Prefetch::of_merge(offers.iter().map(|offer| &offer.key));
+        self.store.prefetch(reads).await;
         let job = self.store.run(Some("merge"), move |batch| {
             if batch.shared.admission.is_leaving() {
                 return Err(WriteError::ShuttingDown);

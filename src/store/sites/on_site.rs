@@ -17,6 +17,7 @@ use crate::families::meta::Grant;
 use crate::families::stored::Stored;
 use crate::families::{WriteBatch, history, meta};
 use crate::read::merkle::visit_headers;
+use crate::write::prefetch::Prefetch;
 use crate::{Causal, Shared, SiteSide, StorageError, WriteError};
 use kvs_core::model::{Content, Dot, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
@@ -125,7 +126,7 @@ impl SiteSide<'_> {
         Ok(())
     }
 
-    /// Whether a repair has lost records, and no operator has accepted that yet.
+    /// Whether a repair has lost records, and no operator has accepted that yet. May block.
     #[must_use]
     pub fn has_lost_data(self) -> bool {
         let found = self.store.shared.engine.get(Family::Meta, meta::DATA_LOST.as_bytes());
@@ -235,6 +236,8 @@ impl SiteSide<'_> {
         share: &Arc<Share>,
         differences: Vec<Difference>,
     ) -> Result<FollowResult, WriteError> {
+        let reads = Prefetch::of_merge(differences.iter().map(|difference| &difference.key));
+        self.store.prefetch(reads).await;
         let mut rest = differences.into_iter();
         let mut followed = FollowResult::default();
         while rest.len() > 0 {

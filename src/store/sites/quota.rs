@@ -193,15 +193,19 @@ impl HubSide<'_> {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub fn over_quota(
+    pub async fn over_quota(
         self,
         site: &SiteRecord,
         sizes: &[(&Key, u64)],
     ) -> Result<Option<OverQuota>, StorageError> {
-        let current = sizes.iter().map(|(key, _)| self.store.shared.stored(key));
-        let current = current.collect::<Result<Vec<_>, _>>()?;
+        let mut current = Vec::new();
+        for (key, _) in sizes {
+            current.push(self.store.read_key(key, Shared::stored).await?);
+        }
         let writes =
             sizes.iter().zip(&current).map(|((key, size), old)| (*key, old.as_ref(), *size));
-        Ok(self.usage(site.number())?.check_writes(site.number(), site.quota_bytes, writes).err())
+        let number = site.number();
+        let usage = self.store.read(move |store| store.hub().usage(number)).await?;
+        Ok(usage.check_writes(number, site.quota_bytes, writes).err())
     }
 }

@@ -144,7 +144,7 @@ async fn a_future_dated_write_is_not_sent_until_it_is_restamped() {
         assert_eq!((&body[..], opening.high_water), (&[7; 100][..], at(now)));
         assert!(header.dot == wrong.dot && store.sessions().context().contains(header.dot));
         assert_eq!(store.history(&key("a"), 9, 0).await.unwrap().len(), 1, "it is one write");
-        assert_eq!(store.head(&key("right")).unwrap(), Some(right));
+        assert_eq!(store.head_now(&key("right")).unwrap(), Some(right));
         assert_eq!(verified(store.shared.engine.as_ref()).1, []);
         opened.close();
     })

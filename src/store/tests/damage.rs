@@ -1,6 +1,7 @@
 //! Tests the chain of commits, surveys and repairs on stores without a node around them.
 
 use std::os::unix::fs::FileExt as _;
+use std::thread::{self, ThreadId};
 
 use super::*;
 use crate::damage::{all_keys, survey};
@@ -9,17 +10,21 @@ use crate::repair::{Kept, heal, repair};
 use kvs_core::model::{NodeId, Prefix};
 use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
 
-/// An engine that records its commits and counts the entries that scans visit.
+/// An engine that records its commits and reads, and counts the entries that scans visit.
 #[derive(Default)]
 pub(super) struct Recording {
     memory: Memory,
     commits: Mutex<Vec<Changes>>,
     pub(super) visited: AtomicU64,
+    /// The entries that have been read from the "disk", and the threads that have read them.
+    pub(super) reads: Mutex<Vec<(Family, Vec<u8>, ThreadId)>>,
 }
 
 impl Engine for Recording {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.memory.get(family, key)
+        let found = self.memory.get(family, key)?;
+        self.reads.lock().push((family, key.to_vec(), thread::current().id()));
+        Ok(found)
     }
 
     fn scan(
@@ -41,9 +46,9 @@ impl Engine for Recording {
         to: Option<&[u8]>,
         visit: &mut RecordVisitor<'_>,
     ) -> Result<(), StorageError> {
-        self.memory.scan_with_values(from, to, &mut |key, record, values| {
+        self.memory.scan_with_values(from, to, &mut |key, record, _| {
             self.visited.fetch_add(1, Ordering::Relaxed);
-            visit(key, record, values)
+            visit(key, record, &|at| self.get(Family::Values, at))
         })
     }
 

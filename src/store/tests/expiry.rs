@@ -493,7 +493,7 @@ async fn lives(store: &Store, way: &str) -> bool {
     let at = key("a");
     match way {
         "get" => store.get(&at).await.unwrap().is_some(),
-        "head" => store.head(&at).unwrap().is_some(),
+        "head" => store.head(&at).await.unwrap().is_some(),
         "scan" => !store.scan(&Prefix::all(), None, 9, None).await.unwrap().items.is_empty(),
         "history" => store.history(&at, 9, 9).await.unwrap()[0].outcome == Outcome::Current,
         "refusal" => !matches!(store.write(delete("a")).await, Err(WriteError::NotFound)),

@@ -1,5 +1,6 @@
 //! Shared helpers and basic store tests, run on both engines.
 
+mod caches;
 mod clocks;
 mod damage;
 mod dead;

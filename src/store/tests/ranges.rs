@@ -51,6 +51,8 @@ async fn a_range_tag_changes_exactly_when_the_live_values_do() {
                 let tag = store.range_tag(&prefix).await.unwrap().unwrap();
                 let known = tags.entry((text, shown(store, &prefix).await)).or_insert(tag);
                 assert_eq!(*known, tag, "the same values below {text:?} have two tags");
+                let items = store.scan(&prefix, None, usize::MAX, None).await.unwrap().items;
+                assert_eq!(store.tag_of(items.iter().map(|(key, it)| (key, &it.header))), tag);
             }
         }
         // Different contents must have different tags.

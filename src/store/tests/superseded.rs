@@ -142,11 +142,11 @@ async fn a_superseded_write_identifies_its_transaction() {
             content_bytes_max: 0,
         });
         done.await.unwrap();
-        let lost = store.head(&key("a")).unwrap().unwrap();
+        let lost = store.head_now(&key("a")).unwrap().unwrap();
         merge(store, "a", winner(&lost, Some(b"won"))).await;
         let page = reports(store).await;
         assert_eq!(page.items[0].txn, Some(lost.version.uuid));
-        assert_eq!(store.head(&key("b")).unwrap().unwrap().version.uuid, lost.version.uuid);
+        assert_eq!(store.head_now(&key("b")).unwrap().unwrap().version.uuid, lost.version.uuid);
         opened.close();
     })
     .await;

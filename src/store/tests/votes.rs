@@ -141,7 +141,7 @@ async fn a_voter_tells_a_list_of_a_write_that_its_replica_does_not_have_yet() {
     let proposal = store.votes().decide(attempt).await.unwrap().unwrap().proposal;
     let accept = RequestKind::Accept(register, Box::new(proposal));
     assert_eq!(ask(store, &config, accept).await, VoterReply::Accepted);
-    assert!(store.head(&key("strong/k")).unwrap().is_none(), "the write is not published");
+    assert!(store.head_now(&key("strong/k")).unwrap().is_none(), "the write is not published");
     assert_eq!(list().await, VoterReply::Registers(vec![register]));
 }
 

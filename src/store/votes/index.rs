@@ -190,7 +190,7 @@ impl Votes<'_> {
             ReplicaPage { next, values: Vec::with_capacity(keys.len()), doubtful: Vec::new() };
         let mut bytes = 0;
         for (key, register) in keys.into_iter().filter(|(_, it)| !skipped.contains(it)) {
-            // Small records are read on this thread, as for a get, so let other tasks run in between.
+            // Cached records are read on this thread, as for a get, so let other tasks run in between.
             tokio::task::coop::consume_budget().await;
             match self.store.record(&key).await {
                 Ok(None) => {}

@@ -36,7 +36,7 @@ pub struct Decision {
 }
 
 /// What an attempt is made of.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct StrongAttempt {
     /// The configuration that it is made under.
     pub config: Arc<VoterConfig>,
@@ -74,7 +74,7 @@ impl Votes<'_> {
         if is_heavy {
             self.store.blocking(move |store| store.votes().attempt(what, vote)).await
         } else {
-            self.attempt(what, vote)
+            self.store.read(move |store| store.votes().attempt(what.clone(), vote)).await
         }
     }
 
@@ -121,28 +121,31 @@ impl Votes<'_> {
         vote: Vote,
         selection: &Selection,
     ) -> Result<Option<Vec<(Key, Record)>>, StorageError> {
-        let read = move |store: &Store, selection: &Selection| {
+        let selection = selection.clone();
+        let read = move |store: &Store| {
             let state = RegisterState::own(&store.shared, register, vote.accepted, vote.head);
-            let values = state.select(selection);
+            let values = state.select(&selection);
             if state.is_intact()? { values.map(Some) } else { Ok(None) }
         };
         if vote.head.bytes <= INLINE_BYTES_MAX {
-            return read(self.store, selection);
+            self.store.read(read).await
+        } else {
+            self.store.blocking(read).await
         }
-        let selection = selection.clone();
-        self.store.blocking(move |store| read(store, &selection)).await
     }
 
     /// Whether this node has accepted a configuration that it has not stored.
     ///
     /// # Errors
     /// Fails if the state cannot be read.
-    pub fn has_accepted_config(self) -> Result<bool, StorageError> {
+    pub async fn has_accepted_config(self) -> Result<bool, StorageError> {
         let config = self.view().config;
         let (vote, _) = self.vote(&config, Register::CONFIG);
-        let state =
-            RegisterState::own(&self.store.shared, Register::CONFIG, vote.accepted, vote.head);
-        Ok(state.next_config()?.is_some_and(|next| next.epoch > config.epoch))
+        let next = self.store.read(move |store| {
+            RegisterState::own(&store.shared, Register::CONFIG, vote.accepted, vote.head)
+                .next_config()
+        });
+        Ok(next.await?.is_some_and(|next| next.epoch > config.epoch))
     }
 
     /// Brings this node's replica up to the state with `ballot` and `head`, which has been chosen.

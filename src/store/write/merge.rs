@@ -11,12 +11,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::prefetch::Prefetch;
 use crate::families::WriteBatch;
 use crate::families::feed::Cause;
 use crate::families::records::{Draft, NewValue, has_value};
 use crate::families::stored::{LocalFlags, Stored};
 use crate::session::UnionLimits;
-use crate::{Applied, Causal, Shared, StorageError, WriteError};
+use crate::{Applied, Causal, Shared, StorageError, Store, WriteError};
 use kvs_core::model::ancestry::Causality;
 use kvs_core::model::{Content, Dot, Header, Key, Record, SiteNumber};
 use kvs_core::proto::context::CausalContext;
@@ -125,6 +126,21 @@ impl WriteBatch<'_> {
 /// A request that was sent to two nodes counts as one write.
 fn is_same_write(a: &Header, b: &Header) -> bool {
     a.version.uuid == b.version.uuid && a.content == b.content
+}
+
+impl Store {
+    /// Runs [`merge`] in the writer.
+    pub(crate) async fn merge(
+        &self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+        via: Via,
+    ) -> Result<Applied, WriteError> {
+        let keys = records.iter().map(|(key, _)| key).chain(headers.iter().map(|(key, _)| key));
+        let reads = Prefetch::of_merge(keys);
+        self.prefetch(reads).await;
+        self.run(Some("merge"), move |batch| merge(batch, records, headers, &via)).await
+    }
 }
 
 pub(crate) fn merge(

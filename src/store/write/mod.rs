@@ -5,8 +5,8 @@
 //! function in [`decide`], and stores the result. Records from peers go through [`merge`] instead;
 //! [`range`] and [`restamp`] write many keys at once. Strong keys are left to `store::votes`.
 //!
-//! [`waiting`] parks requests until their conditions hold, [`shedding`] sheds load, and
-//! [`recovery`] reopens storage after a failure.
+//! [`prefetch`] spares the writer most of its disk reads, [`waiting`] parks requests until their
+//! conditions hold, [`shedding`] sheds load, and [`recovery`] reopens storage after a failure.
 //!
 //! Comparing or patching large JSON values would stall the writer, so this file does that work
 //! first on another thread. The writer uses the result only if the record has not changed since.
@@ -16,6 +16,7 @@ mod client;
 pub(crate) mod decide;
 pub(crate) mod job;
 pub(crate) mod merge;
+pub(crate) mod prefetch;
 pub(crate) mod range;
 mod read_only;
 mod recovery;
@@ -37,6 +38,7 @@ use decide::{Comparison, Evaluation, InspectionLimit};
 use job::{Action, ClientRequest, Job, ResultSender, writer_failed};
 use kvs_core::model::patch::Allowance;
 use kvs_core::model::{Condition, Key, Receipt};
+use prefetch::Prefetch;
 use waiting::{Wait, Waiter};
 
 /// How many requests may compare or patch values at once. Each can use several times the value's
@@ -78,6 +80,7 @@ impl Store {
         let conditions = write.conditions.iter().map(|c| (write.key.clone(), c.clone()));
         let on_values: Vec<_> = conditions.clone().filter(|(_, c)| c.needs_body()).collect();
         let mut waiter = wait.map(|wait| Waiter::new(self, wait, conditions.collect()));
+        self.prefetch(Prefetch::of_write(&write)).await;
         let arrived_at = self.shared.clock.instant();
         loop {
             let action = |reply| Action::Write(write.clone(), reply);
@@ -118,6 +121,7 @@ impl Store {
         let on_values: Vec<_> =
             conditions.iter().filter(|(_, c)| c.needs_body()).cloned().collect();
         let mut waiter = wait.map(|wait| Waiter::new(self, wait, conditions));
+        self.prefetch(Prefetch::of_txn(&txn)).await;
         let mut txn = Arc::new(txn);
         if txn.is_read_only() && txn.compares_values() && id.is_none() {
             return Box::pin(self.read_only_txn(txn, &on_values, waiter)).await;

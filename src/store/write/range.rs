@@ -33,7 +33,7 @@ impl Store {
     ) -> Result<u64, WriteError> {
         self.run(Some("delete_range"), move |batch| {
             batch.admit([&Change::Delete])?;
-            let element_key = batch.shared.tree.read().element_key();
+            let element_key = &batch.shared.merkle_key;
             let mut sum = Sum::default();
             let mut live = Vec::new();
             for key in candidates(batch, &prefix, limit)? {

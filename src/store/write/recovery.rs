@@ -81,12 +81,14 @@ impl Writer {
     /// The async version of [`Self::recover_blocking`].
     #[cfg(any(test, feature = "test-util"))]
     pub(super) async fn recover(&mut self, mut why: StorageError) {
-        let mut next = self.first_attempt(&mut why);
+        use kvs_runtime::blocking::allow;
+
+        let mut next = allow(|| self.first_attempt(&mut why));
         while let Some(until) = next {
             match tokio::time::timeout_at(until, self.queue.recv()).await {
                 Ok(Some(job)) => self.parked.reject(job, rejection(&why)),
                 Ok(None) => return,
-                Err(_) => next = self.attempt(&mut why),
+                Err(_) => next = allow(|| self.attempt(&mut why)),
             }
         }
     }
@@ -189,7 +191,9 @@ impl Writer {
         let published = std::mem::replace(&mut *shared.feed.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.
         let recovered = shared.read_feed(published, BROADCAST_MAX)?;
+        let root = tree.root(engine);
         *shared.tree.write() = tree;
+        *shared.root.lock() = root;
         // The Merkle tree must never be older than the context, so it goes first.
         *shared.causal_state.lock() = causal_state;
         self.count_records();

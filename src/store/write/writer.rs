@@ -18,11 +18,9 @@ use super::job::{HeldResponse, Job};
 use super::shedding::WriteShedder;
 use super::waiting::Parked;
 use crate::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
-use crate::engine::Engine;
 use crate::families::{CommitError, Pending, WriteBatch};
-use crate::read::merkle::{Summand, Tree};
 use crate::{Obstacle, Shared, StorageError, WriteError};
-use kvs_core::proto::merkle::Delta;
+use kvs_runtime::blocking;
 
 /// A batch stops taking jobs once it has read and written this many bytes.
 const BATCH_BYTES_MAX: usize = 1 << 20;
@@ -91,7 +89,11 @@ impl Writer {
     }
 
     /// Runs jobs on this thread until every store handle has been dropped.
-    pub fn run_blocking(mut self) {
+    pub fn run_blocking(self) {
+        blocking::allow(|| self.run_all());
+    }
+
+    fn run_all(mut self) {
         while let Some(first) = self.queue.blocking_recv() {
             self.begin();
             let committed = self.commit(first);
@@ -114,14 +116,14 @@ impl Writer {
         while let Some(first) = self.queue.recv().await {
             self.begin();
             pause(Moment::BeforeCommit).await;
-            let committed = self.commit(first);
+            let committed = blocking::allow(|| self.commit(first));
             pause(Moment::AfterCommit).await;
-            if let Err(error) = self.publish(committed) {
+            if let Err(error) = blocking::allow(|| self.publish(committed)) {
                 self.recover(error).await;
             }
             pause(Moment::Published).await;
         }
-        self.save_tree();
+        blocking::allow(|| self.save_tree());
     }
 
     fn begin(&self) {
@@ -242,14 +244,18 @@ impl Writer {
         // Readers of the Merkle tree block from here on, so it is safe to respond before updating
         // it.
         let mut tree = shared.tree.write();
-        // This must happen under the lock: a session must never see sums that are older than its
+        let mut root = shared.root.lock();
+        root.follow(&batch.deltas);
+        shared.scans.lock().end_change();
+        // This must happen under the locks: a session must never see sums that are older than its
         // copy of the context.
         shared.causal_state.lock().publish(&batch);
         shared.feed.window().publish(&batch);
         shared.saved_tree.lock().publish(&mut batch.spans);
         shared.feed.broadcast(batch.feed);
+        drop(root);
         self.respond(None);
-        let updated = update_tree(&mut tree, shared.engine.as_ref(), &batch.deltas);
+        let updated = tree.follow(shared.engine.as_ref(), &batch.deltas);
         drop(tree);
         self.parked.is_stale |= updated.is_err();
         self.count_records();
@@ -271,25 +277,9 @@ impl Writer {
     }
 
     pub(super) fn count_records(&self) {
-        let counts = self.shared.tree.read().counts;
+        let counts = self.shared.root.lock().counts;
         for (gauge, count) in self.records.iter().zip([counts.keys, counts.tombstones]) {
             gauge.set(i64::try_from(count).unwrap_or(i64::MAX));
         }
     }
-}
-
-fn update_tree(
-    tree: &mut Tree,
-    engine: &dyn Engine,
-    deltas: &[Delta<Summand>],
-) -> Result<(), StorageError> {
-    for Delta { key, old, new, .. } in deltas {
-        if let Some(old) = old {
-            tree.counts.remove(key, old.is_dead);
-        }
-        if let Some(new) = new {
-            tree.counts.add(key, new.is_dead);
-        }
-    }
-    tree.follow(engine, deltas)
 }

@@ -4,6 +4,7 @@ pub mod damage;
 mod disk_faults;
 mod disk_room;
 pub mod ext4;
+mod hanging_disks;
 mod kill_audited;
 pub mod kill_writes;
 mod manifest;

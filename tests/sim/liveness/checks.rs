@@ -119,25 +119,29 @@ impl Run {
 
     /// Requires that a member which passes a health check serves what that check stands for.
     pub(super) async fn check_health_checks(&mut self, key: &str) {
+        const READABLE: &str = "/health/readable";
         let (key, list) = (format!("/kv/{key}"), "/scan/strong/probes?consistency=quorum");
         let checks: [(_, &[_]); 3] = [
-            ("/health/readable", &[("GET", "/scan/local")]),
+            (READABLE, &[("GET", "/scan/local"), ("GET", "/ls/local")]),
             ("/health/ready", &[("PUT", "/kv/local/a"), ("GET", "/scan/local")]),
             ("/health/strong", &[("PUT", &key), ("GET", &key), ("GET", list)]),
         ];
         let timeout = self.world.common.config.quorum.timeout;
-        // No check can foresee a crash, or how long the next request will take.
-        let is_unsteady = |it: &Fault| it.comes_and_goes() || it.round_fits(timeout) == Some(false);
         let is_shared = self.faults.range(..self.voters).count() > self.voters / 2;
         for slot in 0..self.members() {
-            let mut faults = self.faults.iter().filter(|(at, _)| is_shared || **at == slot);
-            if faults.any(|(_, it)| is_unsteady(it) || *it == Fault::Frozen) {
-                continue;
-            }
             for (check, requests) in checks {
+                // No check can foresee a crash, or how long the next request will take. But a local
+                // read needs neither the writer nor a peer, however slow they are.
+                let is_excused = |it: &Fault| {
+                    let is_slow = it.round_fits(timeout) == Some(false);
+                    it.comes_and_goes() || *it == Fault::Frozen || (is_slow && check != READABLE)
+                };
+                if self.faults.iter().any(|(at, it)| (is_shared || *at == slot) && is_excused(it)) {
+                    continue;
+                }
                 let health = self.send(slot, "GET", check, "").await;
                 // A cluster whose disks are all low passes, and says that it only takes deletes.
-                if !health.is_success() || (health.says_why() && check != "/health/readable") {
+                if !health.is_success() || (health.says_why() && check != READABLE) {
                     continue;
                 }
                 self.count("passed health checks");

@@ -474,6 +474,11 @@ fn a_node_with_the_new_gossip_key_joins_while_a_full_disk_holds_up_the_rotation(
 }
 
 #[test]
+fn nodes_whose_disks_hang_still_list_their_keys() {
+    play_shared(Fault::SlowSync(DAY));
+}
+
+#[test]
 fn a_node_that_cannot_read_passes_no_health_check() {
     play_shared(Fault::UnreadableDisk);
 }

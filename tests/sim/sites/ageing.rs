@@ -278,7 +278,7 @@ fn a_site_goes_by_the_time_of_its_hub_whatever_its_clock_does() {
             // The second write follows a correction, which must not count twice.
             for _ in 0..2 {
                 script.put(SITE, "dated").await;
-                let head = script.fleet.store(0).expect("it is up").head(&script.key);
+                let head = script.fleet.store(0).expect("it is up").head_now(&script.key);
                 let date = head.expect("a good disk").expect("it has arrived").version.timestamp;
                 assert!(date.distance(script.fleet.nodes[0].clock.now()) < 2 * SECOND);
                 script.fleet.nodes[SITE].clock.set(0);

@@ -120,7 +120,10 @@ impl Shop {
     /// Which of the values the node in `slot` serves.
     fn live_on(&self, slot: usize) -> Vec<bool> {
         let store = self.fleet.store(slot).expect("it is up");
-        self.values.iter().map(|it| store.head(&it.key).expect("a good disk").is_some()).collect()
+        self.values
+            .iter()
+            .map(|it| store.head_now(&it.key).expect("a good disk").is_some())
+            .collect()
     }
 
     fn meet_ntp(&self) {
@@ -157,7 +160,7 @@ impl Shop {
         let reports = reports.expect("the disk is good").items;
         for value in &mut self.values {
             let is_live_on = |slot| {
-                let found = self.fleet.store(slot).expect("it is up").head(&value.key);
+                let found = self.fleet.store(slot).expect("it is up").head_now(&value.key);
                 found.expect("the disk is good").is_some()
             };
             let is_live = is_live_on(SITE);

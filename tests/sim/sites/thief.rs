@@ -17,6 +17,7 @@ use kvs_core::proto::site::{
     Hello, HubMessage, HubResponse, Inventory, Join, Offer, Progress, Release, SiteRequest,
 };
 use kvs_core::proto::wire;
+use kvs_runtime::blocking;
 use kvs_runtime::clock::Source as _;
 use rand::rngs::StdRng;
 use rand::seq::IteratorRandom;
@@ -87,7 +88,9 @@ impl Thief {
         loop {
             sleep(SECOND / 5).await;
             let disk = pick(&mut self.rng, &self.disks);
-            let Some((key, real)) = disk.records().into_iter().choose(&mut self.rng) else {
+            let Some((key, real)) =
+                blocking::allow(|| disk.records()).into_iter().choose(&mut self.rng)
+            else {
                 continue;
             };
             stream.send(&wire::encode(&self.forge(key, real))).await.ok()?;

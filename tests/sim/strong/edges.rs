@@ -429,7 +429,7 @@ fn a_recovery_keeps_a_write_that_is_only_in_a_survivors_vote() {
             (1..3).find(|slot| cluster.voted(*slot, "strong/n") == 1).expect("a majority");
         cluster.cut(|a, _| a == 3 - survivor);
         sleep(30 * SECOND).await;
-        let copy = cluster.node(survivor).store.head(&key("strong/n")).expect("a good disk");
+        let copy = cluster.node(survivor).store.head_now(&key("strong/n")).expect("a good disk");
         assert!(copy.is_none(), "a session has brought the write");
 
         let quorum = &cluster.node(3).quorum;

@@ -66,6 +66,7 @@ pub(super) async fn run(hub: Hub, link: SiteLink) {
     let greeting = CancellationToken::new();
     std::mem::replace(&mut hub.site_table().of(&site).greeting, greeting.clone()).cancel();
     let greet = timeout(HELLO_WAIT, async {
+        hub.load_status(&site).await;
         let Ok((StreamKind::System, mut stream)) = link.accept().await else { return None };
         Some((hub.greet(&link, &mut stream, &site, changed_at).await, stream))
     });

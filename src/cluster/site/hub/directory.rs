@@ -19,8 +19,8 @@ use super::Hub;
 use super::status_record::Status;
 use kvs_core::model::site::{HUBS_MAX, SITES, UNDONE, below};
 use kvs_core::model::{
-    Content, HubAddress, Key, Member, NodeId, Prefix, SiteKey, SiteNumber, SiteRecord, SiteScope,
-    Timestamp,
+    Content, HubAddress, Key, Member, NodeId, Prefix, Record, SiteKey, SiteNumber, SiteRecord,
+    SiteScope, Timestamp,
 };
 use kvs_core::proto::site::CloseReason;
 use kvs_store::{StorageError, Store, WriteError};
@@ -75,6 +75,11 @@ pub(super) fn key_in(folder: &str, name: impl std::fmt::Display) -> Key {
     Key::parse(&format!("{folder}/{name}")).unwrap_or_else(|_| unreachable!("names are checked"))
 }
 
+/// Splits `key` if it belongs to the directory.
+fn folder_and_name(key: &Key) -> Option<(&str, &str)> {
+    key.as_str().rsplit_once('/').filter(|(folder, _)| [SITES, REMOVED, RETIRED].contains(folder))
+}
+
 /// The site whose status should show that a key was refused, if any, and the reason.
 type Denial = (Option<Arc<SiteRecord>>, String);
 
@@ -98,18 +103,18 @@ impl Directory {
         let loaded = [SITES, REMOVED, RETIRED].into_iter().try_for_each(|folder| {
             let keys =
                 store.shared_ranges().find(&below(folder), usize::MAX, |key, _| Some(key))?;
-            keys.iter().try_for_each(|key| all.read(store, key).map(drop))
+            keys.iter().try_for_each(|key| {
+                all.update(store, key, store.record_now(key)?);
+                Ok::<_, StorageError>(())
+            })
         });
         Self { is_stale: loaded.is_err(), ..all }
     }
 
-    /// Reads one record again. Returns the name of the site that it is about, if any.
-    fn read(&mut self, store: &Store, key: &Key) -> Result<Option<String>, StorageError> {
-        let Some((folder @ (SITES | REMOVED | RETIRED), name)) = key.as_str().rsplit_once('/')
-        else {
-            return Ok(None);
-        };
-        let found = store.record_now(key)?.filter(|it| it.header.content != Content::Tombstone);
+    /// Takes in the record of `key`. Returns the name of the site that it is about, if any.
+    fn update(&mut self, store: &Store, key: &Key, found: Option<Record>) -> Option<String> {
+        let (folder, name) = folder_and_name(key)?;
+        let found = found.filter(|it| it.header.content != Content::Tombstone);
         if folder == SITES {
             self.sites.remove(name);
             if let Some(found) = found
@@ -120,9 +125,9 @@ impl Directory {
                 self.by_number.entry(site.number()).or_default().insert(name.to_owned());
                 self.sites.insert(name.to_owned(), (site, found.header.version.timestamp));
             }
-            return Ok(Some(name.to_owned()));
+            return Some(name.to_owned());
         }
-        let Some(found) = found else { return Ok(None) };
+        let found = found?;
         let value = String::from_utf8_lossy(&found.body);
         let (site, number) = value.split_once('/').unwrap_or((&value, ""));
         let site = site.to_owned();
@@ -132,7 +137,7 @@ impl Directory {
         } else {
             self.retired.extend(name.parse().map(|key| (key, (site.clone(), number))));
         }
-        Ok(Some(site))
+        Some(site)
     }
 
     /// The sites, in the order of their names.
@@ -268,7 +273,8 @@ impl Hub {
         let removal = (key_in(REMOVED, site.number()), Some(site.name.clone().into()));
         let mut values = vec![removal, retirement(&site)];
         values.extend([SITES, UNDONE].map(|folder| (key_in(folder, name), None)));
-        let statuses = self.status_keys(site.number()).map_err(WriteError::from)?;
+        let statuses = self.read(move |hub| hub.status_keys(site.number())).await;
+        let statuses = statuses.map_err(WriteError::from)?;
         values.extend(statuses.into_iter().map(|key| (key, None)));
         Ok(self.write_directory(store, values).await?)
     }
@@ -308,29 +314,38 @@ impl Hub {
         store.hub().put_internal(values.clone()).await?;
         // The feed does this too, but maybe only after the operator's next request.
         for (key, _) in &values {
-            self.update_directory(key);
+            self.update_directory(key).await;
         }
         Ok(())
     }
 
     /// Takes note of a changed record, and ends the connection that it affects.
-    pub(super) fn update_directory(&self, key: &Key) {
-        let mut directory = self.directory();
-        match directory.read(self.store(), key) {
-            Ok(Some(name)) => {
-                self.end_changed(&directory, |site| site.name == name);
-                if let Some(site) = directory.get(&name) {
-                    self.change_status(site, Status::terms_changed);
-                }
-            }
-            Ok(None) => {}
-            Err(_) => directory.is_stale = true,
+    pub(super) async fn update_directory(&self, key: &Key) {
+        if folder_and_name(key).is_none() {
+            return;
+        }
+        let _updating = self.0.updating.lock().await;
+        let Ok(found) = self.store().record(key).await else {
+            self.directory().is_stale = true;
+            return;
+        };
+        let site = {
+            let mut directory = self.directory();
+            let Some(name) = directory.update(self.store(), key, found) else { return };
+            self.end_changed(&directory, |site| site.name == name);
+            directory.get(&name).cloned()
+        };
+        if let Some(site) = site {
+            self.load_status(&site).await;
+            self.change_status(&site, Status::terms_changed);
         }
     }
 
-    pub(super) fn reload_directory(&self) {
+    pub(super) async fn reload_directory(&self) {
+        let _updating = self.0.updating.lock().await;
+        let loaded = self.store().blocking(Directory::load).await;
         let mut directory = self.directory();
-        *directory = Directory::load(self.store());
+        *directory = loaded;
         self.end_changed(&directory, |_| true);
     }
 

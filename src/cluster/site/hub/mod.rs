@@ -110,7 +110,11 @@ struct Shared {
     site_table: Mutex<SiteTable>,
     /// Held while an operator's change is decided and written.
     editing: tokio::sync::Mutex<()>,
+    /// Held from reading a record until the directory has it, so that no older one can follow.
+    updating: tokio::sync::Mutex<()>,
     arrivals: mpsc::Sender<Arc<dyn Link<SitePeer>>>,
+    /// The sites whose key was refused, and the reasons.
+    denials: mpsc::Sender<(Arc<SiteRecord>, String)>,
     status_due: Notify,
     /// When the members were last asked for sessions on a site's behalf.
     asked_at: Mutex<Option<Instant>>,
@@ -124,6 +128,7 @@ struct Shared {
 pub struct HubRunner {
     hub: Hub,
     arrivals: mpsc::Receiver<Arc<dyn Link<SitePeer>>>,
+    denials: mpsc::Receiver<(Arc<SiteRecord>, String)>,
     feed: FeedReader,
 }
 
@@ -132,20 +137,23 @@ impl Hub {
     #[must_use]
     pub fn new(node: HubParts) -> (Self, HubRunner) {
         let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
+        let (deny, denials) = mpsc::channel(ARRIVALS_MAX);
         let feed = node.store.feed().read_from_now();
         let hub = Self(Arc::new(Shared {
             directory: Directory::load(&node.store).into(),
             node,
             site_table: Mutex::default(),
             editing: tokio::sync::Mutex::default(),
+            updating: tokio::sync::Mutex::default(),
             arrivals: sender,
+            denials: deny,
             status_due: Notify::new(),
             asked_at: Mutex::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             incoming_budget: Arc::new(Semaphore::new(INCOMING_BYTES_MAX)),
             outgoing: TransferBuffers::default(),
         }));
-        (hub.clone(), HubRunner { hub, arrivals, feed })
+        (hub.clone(), HubRunner { hub, arrivals, denials, feed })
     }
 
     /// The CAs that sites should trust.
@@ -203,6 +211,12 @@ impl Hub {
 
     fn store(&self) -> &Store {
         &self.0.node.store
+    }
+
+    /// Calls [`Store::read`] with this hub.
+    async fn read<T: Send + 'static>(&self, work: impl Fn(&Self) -> T + Send + 'static) -> T {
+        let hub = self.clone();
+        self.store().read(move |_| work(&hub)).await
     }
 
     fn clock(&self) -> &Clock {
@@ -281,9 +295,13 @@ impl Hub {
         loop {
             if let Ok(first) = feed.next().await {
                 let rest = std::iter::from_fn(|| feed.try_next()).take(FEED_ENTRIES_MAX);
-                std::iter::once(first).chain(rest).for_each(|entry| self.dispatch(&entry));
+                let entries: Vec<_> = std::iter::once(first).chain(rest).collect();
+                for entry in entries {
+                    self.update_directory(&entry.key).await;
+                    self.dispatch(&entry);
+                }
             } else {
-                self.reload_directory();
+                self.reload_directory().await;
                 self.site_table()
                     .connections()
                     .for_each(|connection| connection.push_queue.request_session());
@@ -293,9 +311,6 @@ impl Hub {
     }
 
     fn dispatch(&self, entry: &FeedEntry) {
-        if entry.key.is_internal() {
-            self.update_directory(&entry.key);
-        }
         for connection in self.site_table().readers(&entry.key) {
             match entry.cause {
                 // A record of its own that comes through another hub may be from a copy of the site.
@@ -322,7 +337,7 @@ impl Hub {
                 self.announce_hubs();
             }
             if self.directory().is_stale {
-                self.reload_directory();
+                self.reload_directory().await;
             }
             let connections: Vec<_> = self.site_table().connections().cloned().collect();
             if connections.is_empty() {
@@ -351,7 +366,10 @@ impl SiteGate for Hub {
         self.check_fit().map_err(|unfit| unfit.to_string())?;
         let found = self.directory().authenticate(link.peer().key);
         if let Err((site, why)) = found {
-            site.inspect(|site| self.note_error(site, &why));
+            if let Some(site) = site {
+                // If the queue is full, the site's next attempt is noted instead.
+                let _ = self.0.denials.try_send((site, why.clone()));
+            }
             return Err(why);
         }
         self.0.arrivals.try_send(link).map_err(|_| "it is too busy for more sites".to_owned())
@@ -361,12 +379,18 @@ impl SiteGate for Hub {
 impl HubRunner {
     /// Serves sites until `stop`. Dropping the future ends all their connections.
     pub async fn run(self, stop: CancellationToken) {
-        let Self { hub, mut arrivals, feed } = self;
+        let Self { hub, mut arrivals, mut denials, feed } = self;
         let mut connections = JoinSet::new();
         let accept = async {
             while let Some(link) = arrivals.recv().await {
                 connections.spawn(connection::run(hub.clone(), link));
                 std::iter::from_fn(|| connections.try_join_next()).for_each(log_panic);
+            }
+        };
+        let note_denials = async {
+            while let Some((site, why)) = denials.recv().await {
+                hub.load_status(&site).await;
+                hub.note_error(&site, &why);
             }
         };
         tokio::select! {
@@ -376,6 +400,7 @@ impl HubRunner {
             never = hub.watch_connections() => match never {},
             never = hub.run_status_writer() => match never {},
             () = accept => {}
+            () = note_denials => {}
         }
         connections.shutdown().await;
         // If this fails, the member list still shows that the sites are no longer connected here.

@@ -212,7 +212,7 @@ impl PushQueue {
                 send(stream, &HubMessage::CutOff(is_cut_off)).await?;
             }
             if in_flight.iter().sum::<usize>() < PART_BYTES {
-                let offers = self.take_frame(store)?;
+                let offers = self.take_frame(store).await?;
                 if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max() {
                     let site_clock = *site_clock.lock();
                     store.hub().release(latest, site_clock).await?;
@@ -237,7 +237,7 @@ impl PushQueue {
         }
     }
 
-    fn take_frame(&self, store: &Store) -> Result<Vec<Offer>, StorageError> {
+    async fn take_frame(&self, store: &Store) -> Result<Vec<Offer>, StorageError> {
         let take = || {
             let State { queued, is_in_flight, .. } = &mut *self.state.lock();
             let key = queued.keys.take()?;
@@ -251,7 +251,7 @@ impl PushQueue {
             && let Some((is_touch, key)) = take()
         {
             if let Some(offer) =
-                store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES })?
+                store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES }).await?
             {
                 if offer.body.is_none() && !is_touch {
                     self.note_gap();

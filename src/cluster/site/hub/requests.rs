@@ -86,7 +86,7 @@ impl Responder<'_> {
             }
             SiteRequest::Claim(runs) => HubResponse::Seen(self.accept_claim(runs).await?),
             SiteRequest::Finish { now, ending } => {
-                let floor = finish(self.hub, self.connection, now, ending)?;
+                let floor = finish(self.hub, self.connection, now, ending).await?;
                 HubResponse::Finished(self.hub.clock().now(), floor)
             }
             SiteRequest::Health(mut faults) => {
@@ -291,7 +291,7 @@ impl Responder<'_> {
     }
 }
 
-fn finish(
+async fn finish(
     hub: &Hub,
     connection: &SiteConnection,
     now: Timestamp,
@@ -309,7 +309,7 @@ fn finish(
     let is_caught_up = connection.has_caught_up(hub);
     // One machine's floor would cover the other's unsent writes.
     let wants_floor =
-        hub.store().hub().needs_floor(site.number()) && !hub.may_run_twice(connection)?;
+        hub.store().hub().needs_floor(site.number()) && !hub.may_run_twice(connection).await?;
     if !is_caught_up && (wants_floor || !is_complete) {
         hub.catch_up();
     }

@@ -210,11 +210,12 @@ impl Hub {
     }
 
     /// Whether a second machine has been found with the site's key, or seems to be at another hub.
-    pub(super) fn may_run_twice(
+    pub(super) async fn may_run_twice(
         &self,
         SiteConnection { site, hello, .. }: &SiteConnection,
     ) -> Result<bool, StorageError> {
-        Ok(self.statuses(site)?.iter().any(|it| {
+        let wanted = site.clone();
+        Ok(self.read(move |hub| hub.statuses(&wanted)).await?.iter().any(|it| {
             it.cloned_key == Some(site.key)
                 || it.presence.is_some_and(|it| it.process != hello.process)
         }))
@@ -273,16 +274,23 @@ impl Hub {
         Ok(self.store().record_now(key)?.and_then(|it| serde_json::from_slice(&it.body).ok()))
     }
 
+    /// Reads what this member has stored about a site, unless that is in memory already.
+    pub(super) async fn load_status(&self, site: &SiteRecord) {
+        if self.site_table().of(site).status.is_some() {
+            return;
+        }
+        let key = self.status_key(site);
+        let stored = self.read(move |hub| hub.read_status(&key)).await.unwrap_or_default();
+        let hub = self.0.node.me.name.clone();
+        let status = Status { hub, presence: None, ..stored.unwrap_or_default() };
+        self.site_table().of(site).status.get_or_insert(status);
+    }
+
+    /// Call [`Self::load_status`] first. Each connection begins with that.
     pub(super) fn change_status(&self, site: &Arc<SiteRecord>, change: impl FnOnce(&mut Status)) {
         let mut site_table = self.site_table();
-        let status = site_table.of(site).status.get_or_insert_with(|| {
-            let stored = self.read_status(&self.status_key(site)).unwrap_or_default();
-            Status {
-                hub: self.0.node.me.name.clone(),
-                presence: None,
-                ..stored.unwrap_or_default()
-            }
-        });
+        let status = site_table.of(site).status.as_mut();
+        let status = status.unwrap_or_else(|| unreachable!("the status has been loaded"));
         let old = status.clone();
         change(status);
         if *status != old {
@@ -369,9 +377,9 @@ impl Hub {
         });
         let mut values: Vec<_> = values.collect();
         for site in sites.values() {
-            values.extend(
-                self.obsolete_statuses(site).unwrap_or_default().into_iter().map(|key| (key, None)),
-            );
+            let site = site.clone();
+            let obsolete = self.read(move |hub| hub.obsolete_statuses(&site)).await;
+            values.extend(obsolete.unwrap_or_default().into_iter().map(|key| (key, None)));
         }
         let written = self.store().hub().put_internal(values).await;
         written.inspect_err(|_| self.site_table().unwritten.append(&mut sites))

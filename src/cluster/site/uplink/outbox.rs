@@ -30,14 +30,16 @@ impl Session<'_> {
                 self.claim(unclaimed).await?;
             }
             unclaimed = gaps;
-            records.into_iter().try_for_each(|(dot, key)| self.queue(dot, key))?;
+            for (dot, key) in records {
+                self.queue(dot, key).await?;
+            }
         }
         Ok(unclaimed)
     }
 
-    fn queue(&self, dot: Dot, key: Key) -> Result<(), StorageError> {
+    async fn queue(&mut self, dot: Dot, key: Key) -> Result<(), StorageError> {
         let share = &self.connection.share;
-        let is_begun = self.is_upload_begun(&key)?;
+        let is_begun = self.is_upload_begun(&key).await?;
         self.connection.change(|work| {
             if share.owns(dot.actor) && share.may_write(&key) {
                 if is_begun { &mut work.to_upload } else { &mut work.to_push }.push(key);
@@ -50,12 +52,12 @@ impl Session<'_> {
     }
 
     /// Whether the hub has a part of this value, which sending another one first would discard.
-    fn is_upload_begun(&self, key: &Key) -> Result<bool, StorageError> {
+    async fn is_upload_begun(&mut self, key: &Key) -> Result<bool, StorageError> {
         let begun = self.connection.welcome.progress;
         if begun.offset == 0 || !self.is_first {
             return Ok(false);
         }
-        let offer = self.connection.site.store().shared_ranges().offer(key.clone(), 0)?;
+        let offer = self.connection.site.store().shared_ranges().offer(key.clone(), 0).await?;
         Ok(offer.is_some_and(|offer| chunks::hash_of(&offer.header) == begun.hash))
     }
 

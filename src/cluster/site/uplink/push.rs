@@ -59,8 +59,9 @@ pub(super) async fn run_push(
         };
         let mut offers = Vec::new();
         let mut bytes = 0;
-        for entry in std::iter::once(first).chain(std::iter::from_fn(|| feed.try_next())) {
-            let Some(offer) = pushed(connection, &entry)? else { continue };
+        let mut first = Some(first);
+        while let Some(entry) = first.take().or_else(|| feed.try_next()) {
+            let Some(offer) = pushed(connection, &entry).await? else { continue };
             bytes += offer.size();
             offers.push(offer);
             if bytes >= PART_BYTES / 2 {
@@ -72,7 +73,7 @@ pub(super) async fn run_push(
 }
 
 /// Returns what to push for a change, if anything.
-fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, StorageError> {
+async fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, StorageError> {
     let FeedEntry { key, header, body, is_touch, cause, .. } = entry;
     let Connection { site, share, .. } = connection;
     if *cause != Cause::Client {
@@ -90,7 +91,7 @@ fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, S
     if *is_touch || body.is_some() {
         return Ok(Some(Offer { key: key.clone(), header: header.clone(), body }));
     }
-    let offer = site.store().shared_ranges().offer(key.clone(), PART_BYTES)?;
+    let offer = site.store().shared_ranges().offer(key.clone(), PART_BYTES).await?;
     Ok(offer.filter(|offer| share.may_push(key, &offer.header)))
 }
 
@@ -138,14 +139,8 @@ pub(super) async fn run_backlog(
 async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>, StorageError> {
     let store = connection.site.store();
     while let Some(key) = connection.change(|work| size.queue(work).take()) {
-        let wanted = key.clone();
-        let offer = match size {
-            Size::Small => store.shared_ranges().offer(wanted, PART_BYTES)?,
-            Size::Large => {
-                store.blocking(|store| store.shared_ranges().offer(wanted, usize::MAX)).await?
-            }
-        };
-        if let Some(offer) = offer
+        let value_bytes_max = if size == Size::Small { PART_BYTES } else { usize::MAX };
+        if let Some(offer) = store.shared_ranges().offer(key.clone(), value_bytes_max).await?
             && connection.share.may_push(&key, &offer.header)
             && is_due(&connection.work(), &offer.header)
         {

@@ -79,7 +79,7 @@ pub(super) async fn run_pull(connection: &Connection) -> Result<Infallible, Link
             biased;
             () = is_ready, if asked.len() < FETCHES_MAX => {
                 let Some(key) = connection.work().downloads.lacking.take() else { continue };
-                let held = connection.site.store().shared_ranges().offer(key.clone(), 0)?;
+                let held = connection.site.store().shared_ranges().offer(key.clone(), 0).await?;
                 let holding = held.map(|it| HeldRecord::of(it.key, &it.header));
                 asked.push_back((key.clone(), holding.as_ref().map(|it| it.dot)));
                 let has = std::mem::take(&mut progress);

@@ -337,7 +337,7 @@ static TXN: ApiEndpoint = ApiEndpoint {
 
 const RANGE_TAG: Field = field(
     "ETag",
-    "Changes only when values under the prefix change. Absent while the node cannot write.",
+    "Changes only when values under the prefix change. May be absent while the node cannot write.",
 );
 
 const IF_SAME: Field =

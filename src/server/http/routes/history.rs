@@ -42,7 +42,7 @@ pub(in crate::http) async fn history(
     }
     let revisions = ops.history(&caller, &key, query.limit.0).await?;
     let form = query.exact.form();
-    let unsent: Vec<_> = revisions.value.iter().map(|it| ops.is_unsent(&it.header)).collect();
+    let unsent: Vec<_> = revisions.value.iter().map(|it| ops.is_unsent(it.header.dot)).collect();
     let text = revisions.render(move |revisions, to| {
         let revisions = revisions
             .iter()

@@ -95,7 +95,7 @@ async fn envelope_response(
     form: ContentForm,
 ) -> Result<Response, Error> {
     let tag = respond::etag(found.value.header.version.uuid);
-    let unsent = ops.is_unsent(&found.value.header);
+    let unsent = ops.is_unsent(found.value.header.dot);
     let text = found.render(move |entry, to| {
         let scope = (by == Some(Consistency::Quorum)).then(|| "quorum".into());
         respond::write_json(

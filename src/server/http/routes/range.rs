@@ -65,7 +65,7 @@ fn child(ops: &Ops, child: &ChildEntry) -> Child {
         kind: if child.version.is_some() { "key" } else { "dir" }.into(),
         uuid: child.version.map(|version| version.uuid),
         timestamp: child.version.map(|version| version.timestamp),
-        unsent: child.version.is_some() && ops.is_key_unsent(child.place.path()),
+        unsent: child.dot.is_some_and(|dot| ops.is_unsent(dot)),
     }
 }
 
@@ -137,7 +137,8 @@ async fn page_response(
     page: Reserved<Page>,
     form: ContentForm,
 ) -> Result<Response, Error> {
-    let unsent: Vec<_> = page.value.items.iter().map(|(_, it)| ops.is_unsent(&it.header)).collect();
+    let unsent: Vec<_> =
+        page.value.items.iter().map(|(_, it)| ops.is_unsent(it.header.dot)).collect();
     let text = page.render(move |page, to| {
         let items = page.items.iter().zip(unsent);
         let body = api::ScanPage {

@@ -324,10 +324,11 @@ impl Gated {
 
 impl Engine for Gated {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        let found = self.memory.get(family, key)?;
         if key == b"slow" {
             self.pass();
         }
-        self.memory.get(family, key)
+        Ok(found)
     }
 
     fn scan(

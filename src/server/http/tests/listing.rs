@@ -38,7 +38,8 @@ async fn a_page_whose_values_die_while_it_is_read_is_not_the_end() {
     let engine = Arc::new(Racing::default());
     let ops = five(&engine).await;
     engine.remove_after_scan(&["p/1"]);
-    let first = rig::request("GET", "/scan/p?values=true", Body::empty());
+    // Without `wait`, the page would be read once more, after the value has died.
+    let first = rig::request("GET", "/scan/p?values=true&wait=1s", Body::empty());
     let first = rig::json(rig::send(&ops, first).await).await;
     assert_eq!(keys(&first), ["p/0"]);
     let next = first["next"].as_str().expect("there is more");

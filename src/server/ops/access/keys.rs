@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use x509_parser::pem::Pem;
 
 use super::token::{self, Claims, TokenError};
+use kvs_runtime::blocking;
 use kvs_runtime::certificate::CertificateError;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -98,7 +99,10 @@ impl PublicKeys {
         let mut logged = String::new();
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let before = Arc::clone(&keys.borrow());
-            let (now, fault) = match before.read_again(&dir) {
+            let (known, path) = (Arc::clone(&before), dir.clone());
+            let read = blocking::run(move || known.read_again(&path));
+            let Some(read) = stop.run_until_cancelled(read).await else { return };
+            let (now, fault) = match read {
                 Ok((now, fault)) => (Arc::new(now), fault),
                 Err(error) => (Arc::clone(&before), Some(error)),
             };

@@ -44,12 +44,20 @@ impl StoreReader {
         self.0.get(key).await
     }
 
-    pub(in crate::ops) fn peek(&self, key: &Key) -> Read<Option<Entry>> {
-        self.0.peek(key)
+    pub(in crate::ops) async fn peek(&self, key: &Key) -> Read<Option<Entry>> {
+        self.0.peek(key).await
     }
 
-    pub(in crate::ops) fn head(&self, key: &Key) -> Read<Option<Header>> {
-        self.0.head(key)
+    pub(in crate::ops) async fn head(&self, key: &Key) -> Read<Option<Header>> {
+        self.0.head(key).await
+    }
+
+    pub(in crate::ops) fn head_now(&self, key: &Key) -> Read<Option<Header>> {
+        self.0.head_now(key)
+    }
+
+    pub(in crate::ops) async fn record(&self, key: &Key) -> Read<Option<Record>> {
+        self.0.record(key).await
     }
 
     pub(in crate::ops) fn record_now(&self, key: &Key) -> Read<Option<Record>> {
@@ -60,8 +68,8 @@ impl StoreReader {
         self.0.dot_of(key)
     }
 
-    pub(in crate::ops) fn absent_since(&self, key: &Key) -> Read<Option<Timestamp>> {
-        self.0.absent_since(key)
+    pub(in crate::ops) async fn absent_since(&self, key: &Key) -> Read<Option<Timestamp>> {
+        self.0.absent_since(key).await
     }
 
     pub(in crate::ops) async fn history(
@@ -119,6 +127,10 @@ impl StoreReader {
         self.0.range_tag(prefix).await
     }
 
+    pub(in crate::ops) fn is_small_range(&self, prefix: &Prefix, limit: usize) -> bool {
+        self.0.is_small_range(prefix, limit)
+    }
+
     pub(in crate::ops) fn tag_of<'a>(
         &self,
         values: impl Iterator<Item = (&'a Key, &'a Header)>,
@@ -135,6 +147,13 @@ impl StoreReader {
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
         self.0.blocking(|store| work(&Self(store.clone()))).await
+    }
+
+    pub(in crate::ops) async fn read<T: Send + 'static>(
+        &self,
+        work: impl Fn(&Self) -> T + Send + 'static,
+    ) -> T {
+        self.0.read(move |store| work(&Self(store.clone()))).await
     }
 }
 
@@ -201,12 +220,12 @@ impl StoreReader {
         self.0.votes().view().config.voters.iter().any(|voter| voter.id != me)
     }
 
-    pub(in crate::ops) fn over_quota(
+    pub(in crate::ops) async fn over_quota(
         &self,
         site: &SiteRecord,
         sizes: &[(&Key, u64)],
     ) -> Read<Option<OverQuota>> {
-        self.0.hub().over_quota(site, sizes)
+        self.0.hub().over_quota(site, sizes).await
     }
 
     pub(in crate::ops) fn served_scope(&self) -> Arc<SiteScope> {

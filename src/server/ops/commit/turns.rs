@@ -157,7 +157,7 @@ impl Contender<'_> {
                 && header.content.size() <= CURRENT_BYTES_MAX
                 && conditions.iter().any(|it| !it.needs_body() && !it.holds(Some(current)))
         };
-        match store.peek(key) {
+        match store.peek(key).await {
             Ok(Some(entry)) if uuid.is_none() && refutes(&entry) => {
                 Err(WriteError::PreconditionFailed { current: Some(Box::new(entry)) })
             }
@@ -223,7 +223,7 @@ mod tests {
             match self.0.write(&self.1, write).await {
                 Ok(_) => Ok(()),
                 Err(WriteError::PreconditionFailed { current: Some(entry) }) => {
-                    assert_eq!(Some(entry.header), self.1.head(&key).unwrap());
+                    assert_eq!(Some(entry.header), self.1.head(&key).await.unwrap());
                     Err(str::from_utf8(&entry.body.unwrap()).unwrap().parse().unwrap())
                 }
                 Err(error) => panic!("{error}"),

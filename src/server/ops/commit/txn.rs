@@ -62,7 +62,7 @@ impl Commit<Answer> for AnsweredTxn {
                 // There is no outcome to report, only what it has read.
                 runner.ops.recheck(&runner.caller)?;
             }
-            Ok(outcome(runner.ops.store(), &txn, done, permit))
+            Ok(outcome(runner.ops.store(), &txn, done, permit).await)
         }
     }
 
@@ -138,7 +138,7 @@ fn branch<'a>(txn: &'a Txn, done: &TxnDone) -> &'a [Operation] {
     if done.failed.is_empty() { &txn.success } else { &txn.failure }
 }
 
-fn outcome(
+async fn outcome(
     store: &StoreReader,
     txn: &Txn,
     done: TxnDone,
@@ -157,7 +157,8 @@ fn outcome(
     }
     let writes = operations.iter().filter(|operation| matches!(operation, Operation::Write(..)));
     // The transaction is durable, so it must not fail now.
-    let seen = Seen::of_records(store, writes.map(Operation::key));
+    let keys: Vec<_> = writes.map(Operation::key).cloned().collect();
+    let seen = store.read(move |store| Seen::of_records(store, &keys)).await;
     let seen = seen.unwrap_or_else(|_| Seen::so_far(store));
     Reserved::new(CommittedTxn { failed: done.failed, results, seen }, text_bytes, permit)
 }

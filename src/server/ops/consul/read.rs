@@ -153,7 +153,7 @@ impl Consul<'_> {
                 found: found.map(|entry| vec![Item::of(key.clone(), entry)]),
             }),
             Err(error) if error.code != Code::KeyNotFound => Err(error),
-            _ => nothing(self.ops.store().absent_since(key)?.map_or(1, Timestamp::micros)),
+            _ => nothing(self.ops.store().absent_since(key).await?.map_or(1, Timestamp::micros)),
         }
     }
 

@@ -211,7 +211,7 @@ impl<'a> ConsulSessions<'a> {
         let random = uuid::Builder::from_random_bytes(self.ops.clock().random()).into_uuid();
         let (_, second, third, rest) = random.as_fields();
         let id = Uuid::from_fields(owner_mark(caller), second, third, rest);
-        self.ops.check_quota(caller, &[(&session_key(id), 0)])?;
+        self.ops.check_quota(caller, &[(&session_key(id), 0)]).await?;
         let change = put_json(&session, Lifetime::Unbounded);
         swap_as_node(self.ops, caller, session_key(id), change, None).await?;
         Ok(id)

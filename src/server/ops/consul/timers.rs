@@ -63,10 +63,14 @@ pub(super) async fn time_sessions(ops: &Arc<Ops>) -> Infallible {
                     endings.push(advance_session(ops, &node, key.clone(), timer.version));
                 }
             }
-            Some(key) = endings.next() => has_all &= start_timer(ops, &mut timers, key).is_ok(),
+            Some(key) = endings.next() => {
+                has_all &= start_timer(ops, &mut timers, key).await.is_ok();
+            }
             change = watcher.next() => {
-                let key = change.map(|change| change.entry.key.clone());
-                has_all &= key.is_ok_and(|key| start_timer(ops, &mut timers, key).is_ok());
+                has_all &= match change.map(|change| change.entry.key.clone()) {
+                    Ok(key) => start_timer(ops, &mut timers, key).await.is_ok(),
+                    Err(_) => false,
+                };
             }
         }
     }
@@ -76,15 +80,17 @@ async fn start_all_timers(ops: &Ops, timers: &mut Timers) -> Result<(), StorageE
     let mut after = None;
     loop {
         let page = ops.store().scan(&sessions(), after.as_ref(), ITEMS_MAX, None).await?;
-        page.items.into_iter().try_for_each(|(key, _)| start_timer(ops, timers, key))?;
+        for (key, _) in page.items {
+            start_timer(ops, timers, key).await?;
+        }
         let Some(next) = page.next else { return Ok(()) };
         after = Some(next);
     }
 }
 
 /// Starts the timer for the version that this node has now, unless that is already running.
-fn start_timer(ops: &Ops, timers: &mut Timers, key: Key) -> Result<(), StorageError> {
-    if let Some(info) = local_session(ops, &key)?
+async fn start_timer(ops: &Ops, timers: &mut Timers, key: Key) -> Result<(), StorageError> {
+    if let Some(info) = local_session(ops, &key).await?
         && let Some(patience) = info.patience()
     {
         if timers.get(&key).is_none_or(|timer| timer.version != info.version) {
@@ -99,7 +105,7 @@ fn start_timer(ops: &Ops, timers: &mut Timers, key: Key) -> Result<(), StorageEr
 
 async fn advance_session(ops: &Arc<Ops>, node: &Caller, key: Key, version: Uuid) -> Key {
     // All nodes try this, and the swap fails for those that are late or have missed a renewal.
-    if let Ok(Some(info)) = local_session(ops, &key)
+    if let Ok(Some(info)) = local_session(ops, &key).await
         && info.version == version
         && let Err(error) = ConsulSessions::new(ops).swap(node, &info, info.advanced()).await
     {
@@ -108,8 +114,8 @@ async fn advance_session(ops: &Arc<Ops>, node: &Caller, key: Key, version: Uuid)
     key
 }
 
-fn local_session(ops: &Ops, key: &Key) -> Result<Option<ConsulSessionInfo>, StorageError> {
-    let record = ops.store().record_now(key)?;
+async fn local_session(ops: &Ops, key: &Key) -> Result<Option<ConsulSessionInfo>, StorageError> {
+    let record = ops.store().record(key).await?;
     let entry = record.map(|record| Entry { header: record.header, body: Some(record.body) });
     Ok(entry.and_then(|entry| ConsulSessionInfo::of(key, &entry)))
 }

@@ -305,7 +305,7 @@ impl<'a> Plan<'a> {
             Locks::new(self.ops).freed(self.caller, key).await?
         } else {
             // Values are only loaded once there is memory for them.
-            let header = self.ops.store().head(key)?;
+            let header = self.ops.store().head(key).await?;
             header.map(|header| Item::of(key.clone(), Entry { header, body: None }))
         };
         self.read.insert(key.clone(), item.clone());

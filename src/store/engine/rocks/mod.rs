@@ -23,18 +23,19 @@ use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use rocksdb::{
     CStrLike, Cache, ColumnFamily, DB, DBAccess, DBRawIteratorWithThreadMode, ErrorKind,
-    OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions,
+    OptimisticTransactionDB, OptimisticTransactionOptions, Options, Range, ReadOptions, ReadTier,
     SingleThreaded, WriteBatchWithTransaction, WriteBufferManager, WriteOptions,
 };
 use tempfile::TempDir;
 
 use crate::engine::{
     Changes, Engine, Family, Fill, KeyFilter, LAST_COMMIT, RecordVisitor, ScanStep, ScanVisitor,
-    StorageError,
+    StorageError, would_block,
 };
 use crate::identity::OpenError;
 use crate::pinned::{Pinned, unpin};
 pub use checkpoint::Checkpoint;
+use kvs_runtime::blocking;
 use kvs_runtime::telemetry::EngineStats;
 pub use open::RocksSettings;
 use replace::DatabasePlace;
@@ -130,6 +131,19 @@ impl From<rocksdb::Error> for StorageError {
             Self::Engine(text)
         }
     }
+}
+
+/// Returns the options for a read on this thread.
+fn read_options() -> ReadOptions {
+    let mut options = ReadOptions::default();
+    if !blocking::may_wait() {
+        options.set_read_tier(ReadTier::BlockCache);
+    }
+    options
+}
+
+fn read_error(error: rocksdb::Error) -> StorageError {
+    if error.kind() == ErrorKind::Incomplete { would_block() } else { error.into() }
 }
 
 /// Returns the database path in a data directory or backup. The path may not exist yet.
@@ -289,6 +303,7 @@ impl Rocks {
     }
 
     fn dir(&self) -> Pinned {
+        debug_assert!(blocking::may_wait(), "the directory is not cached");
         self.directory.lock().pinned.clone()
     }
 
@@ -412,7 +427,7 @@ impl Database {
             Self::Writable(db) => db.get_cf_opt(family, key, options),
             Self::ReadOnly(db) => db.get_cf_opt(family, key, options),
         };
-        Ok(value?.map(Bytes::from))
+        Ok(value.map_err(read_error)?.map(Bytes::from))
     }
 
     fn scan(
@@ -465,7 +480,7 @@ impl Database {
 
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.noting(self.database()?.get(family, key, &ReadOptions::default()))
+        self.noting(self.database()?.get(family, key, &read_options()))
     }
 
     fn scan(
@@ -475,7 +490,7 @@ impl Engine for Rocks {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
-        self.noting(self.database()?.scan(family, from, to, ReadOptions::default(), visit))
+        self.noting(self.database()?.scan(family, from, to, read_options(), visit))
     }
 
     fn scan_with_values(
@@ -488,7 +503,7 @@ impl Engine for Rocks {
         // A read-only database does not change.
         let snapshot = database.writable().ok().map(OptimisticTransactionDB::snapshot);
         let options = || {
-            let mut options = ReadOptions::default();
+            let mut options = read_options();
             if let Some(snapshot) = &snapshot {
                 options.set_snapshot(snapshot);
             }
@@ -664,7 +679,7 @@ fn visit_all<D: DBAccess>(
         }
         entries.next();
     }
-    Ok(entries.status()?)
+    entries.status().map_err(read_error)
 }
 
 /// Smaller parts are not worth a thread.

@@ -236,6 +236,8 @@ impl Rocks {
         options.set_max_log_file_size(INFO_LOG_BYTES_MAX);
         options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
         options.set_max_background_jobs(2);
+        // Otherwise the last reader of an obsolete file deletes it, perhaps on a worker thread.
+        options.set_avoid_unnecessary_blocking_io(true);
         options.set_bytes_per_sync(WRITEBACK_BYTES);
         // Each blob file is sorted by key, so reading in key order walks through all of them side by
         // side. RocksDB does not notice that, but the kernel does, and reads ahead.
@@ -310,7 +312,7 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     options.set_max_compaction_bytes(sizes.compaction);
     if BLOB_FAMILIES.contains(&family) {
         options.set_blob_file_size(FILE_BYTES);
-        // They are not cached, or the weekly check would miss damage in the files.
+        // RocksDB must not cache them, or the weekly check would miss damage in the files.
         options.set_enable_blob_files(true);
         options.set_min_blob_size(if family == Family::Values { 0 } else { REPORT_BLOB_BYTES_MIN });
         options.set_blob_compression_type(DBCompressionType::Zstd);

@@ -8,6 +8,7 @@ use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use super::open::{BUFFERED_MARKERS_MAX, LOG_BYTES_MAX};
 use super::{Arc, Changes, Engine, Family, Path, Rocks, StorageError};
 use crate::engine::ScanStep;
+use kvs_runtime::blocking;
 
 /// The total size of the write-ahead logs in `dir`.
 fn log_bytes(dir: &Path) -> u64 {
@@ -43,6 +44,35 @@ fn a_commit_writes_nothing_unless_its_expectations_hold() {
         assert_eq!(rocks.commit(&changes).is_ok(), holds);
         assert_eq!(rocks.get(Family::Meta, b"b").unwrap().is_some(), holds);
     }
+}
+
+#[test]
+fn an_entry_that_is_not_in_memory_never_counts_as_absent() {
+    let dir = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
+    let mut changes = Changes::default();
+    for family in [Family::Records, Family::Values] {
+        changes.put(family, b"a", b"value");
+    }
+    rocks.commit(&changes).unwrap();
+    let get = |family| blocking::attempt(|| rocks.get(family, b"a").ok().flatten());
+    let scan = || {
+        let mut count = 0;
+        let mut visit = |_: &[u8], _: &[u8]| {
+            count += 1;
+            ControlFlow::Continue(())
+        };
+        blocking::attempt(|| drop(rocks.scan(Family::Records, b"", None, &mut visit)))
+            .map(|()| count)
+    };
+    let found = Some(Some("value".into()));
+    assert_eq!((get(Family::Records), get(Family::Values)), (found.clone(), found.clone()));
+    rocks.flush().unwrap();
+    assert_eq!((get(Family::Records), get(Family::Values), scan()), (None, None, None));
+    for family in [Family::Records, Family::Values] {
+        rocks.get(family, b"a").unwrap().unwrap();
+    }
+    assert_eq!((get(Family::Records), get(Family::Values), scan()), (found, None, Some(1)));
 }
 
 /// Mimics a key that is overwritten repeatedly while its history is trimmed.

@@ -610,7 +610,7 @@ async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {
         let expected = model.get(&key);
         let header = expected.as_ref().map(|entry| entry.header.clone());
         same(&format!("get {key}"), store.get(&key).await.map_err(text)?, expected)?;
-        same(&format!("head {key}"), store.head(&key).map_err(text)?, header)?;
+        same(&format!("head {key}"), store.head_now(&key).map_err(text)?, header)?;
     }
     same("high", store.clocks().high_water(), model.high_water)?;
     same("context", store.sessions().context(), context(model.context.iter().copied()))?;
