@@ -17,7 +17,7 @@ use super::support::{Node, SOON, Testbed};
 const COSTS: [&str; 3] = ["CPU, µs", "disk, bytes", "traffic, bytes"];
 
 pub async fn run() {
-    let records: u64 = number("KVS_BENCH_DOCUMENTS", 400_000);
+    let records: u64 = number("KVS_BENCH_DOCUMENTS", 500_000);
     let mut builds = Vec::new();
     for build in [binary()].into_iter().chain(old_binary()) {
         let testbed = load::clustered().running(build);
@@ -62,7 +62,7 @@ async fn fill(testbed: &Testbed, full: &Node) -> [f64; 3] {
 }
 
 /// Returns a document that zstd compresses to half on its own, and to a third among others.
-fn order() -> Vec<u8> {
+pub fn order() -> Vec<u8> {
     let item = |_| {
         json!({
             "sku": format!("SKU-{:06}", random_range(0..1_000_000)),

@@ -152,6 +152,12 @@ impl Speaker {
         self.put_value(key, VALUE).await
     }
 
+    /// Like [`Self::put_value`], with the content type of JSON if the server knows types.
+    pub async fn put_json(&mut self, key: &str, value: &[u8]) -> bool {
+        let Self::Http(line) = self else { return self.put_value(key, value).await };
+        ask(line, "PUT", key, "content-type: application/json\r\n", value).await < 300
+    }
+
     /// Like [`Self::put`], with an idempotency key if the server knows those.
     pub async fn put_once(&mut self, key: &str) -> bool {
         let Self::Http(line) = self else { return self.put(key).await };

@@ -10,10 +10,11 @@
 //! - `KVS_BENCH_CLIENTS` (64): number of connections
 //! - `KVS_BENCH_KEYS` (100000): number of keys
 //! - `KVS_BENCH_MANY` (1000000): number of keys for a second read test, and for YCSB
-//! - `KVS_BENCH_DOCUMENTS` (400000): number of documents with which a new member is filled
+//! - `KVS_BENCH_DOCUMENTS` (500000): number of documents for `documents` and `fill`
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order of the servers in the first round
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
-//!   and `strong,latency,ycsb,consul,fill`
+//!   and `strong,latency,ycsb,consul,fill,documents`
+//! - `KVS_BENCH_YCSB` (all): the kinds of keys for YCSB, any of `local,strong`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,valkey,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
 //! - `KVS_TEST_OLD_BIN` (none): the binary of the previous release
@@ -33,6 +34,7 @@
 
 mod consul;
 mod delay;
+mod documents;
 #[path = "../figure.rs"]
 mod figure;
 mod fill;
@@ -71,6 +73,8 @@ enum Work {
     CrowdedPut,
     /// Lists this many keys with their values.
     List(u64),
+    /// Like `List`, with JSON documents of 1 kB.
+    Documents(u64),
     /// Each client swaps its own keys, without contention.
     Swap,
     /// All clients swap the same key. With kvs, they take turns.
@@ -120,6 +124,9 @@ fn main() {
         }
         if wanted("fill") {
             fill::run().await;
+        }
+        if wanted("documents") {
+            documents::run().await;
         }
     });
 }
@@ -221,12 +228,17 @@ async fn warm_up(servers: &[Server], keys: u64) {
 
 /// Brings a server into the state that all rounds of `work` should find.
 async fn prepare(server: &Server, work: Work) {
-    if let Work::List(count) = work {
+    if let Work::List(count) | Work::Documents(count) = work {
         let write = async |client| {
             let mut speaker = Speaker::open(server, client).await;
             let prefix = speaker.list_prefix(server.prefix, count);
             for key in (u64::from(client)..count).step_by(load::clients() as usize) {
-                assert!(speaker.put(&format!("{prefix}/{key}")).await);
+                let key = format!("{prefix}/{key}");
+                assert!(if work == Work::List(count) {
+                    speaker.put(&key).await
+                } else {
+                    speaker.put_json(&key, &fill::order()).await
+                });
             }
         };
         join_all((0..load::clients()).map(write)).await;
@@ -392,7 +404,9 @@ impl Caller for Client {
             Work::Get => speaker.get(&any_key()).await,
             Work::Put | Work::CrowdedPut => speaker.put(&any_key()).await,
             Work::KeyedPut => speaker.put_once(&any_key()).await,
-            Work::List(count) => speaker.list(&speaker.list_prefix(prefix, count), count).await,
+            Work::List(count) | Work::Documents(count) => {
+                speaker.list(&speaker.list_prefix(prefix, count), count).await
+            }
             Work::Swap => {
                 let own = (self.successes % OWN_KEYS) as usize;
                 speaker.swap(&format!("{prefix}own/{}/{own}", self.number), &mut seen[own]).await

@@ -18,6 +18,7 @@ use super::load::{self, Target, VALUE};
 use super::support::command::{binary, old_binary};
 use super::support::proxy::{Addresses, Link, Proxy};
 use super::support::relay::free_port;
+use super::support::stalls::Stalls;
 use super::support::{Cluster, Node, SOON, Testbed, eventually};
 use super::{Work, chosen, delay};
 
@@ -121,6 +122,7 @@ impl Server {
             Protocol::Kvs => self.is_ours() || work == Work::Put,
             Protocol::Consul => true,
             Protocol::Etcd if self.processes.len() > 1 => true,
+            Protocol::Etcd if matches!(work, Work::List(_) | Work::Documents(_)) => true,
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
             Protocol::Valkey => matches!(work, Work::Get | Work::Put | Work::Swap),
             // NATS emulates increments and locks with swaps.
@@ -167,7 +169,6 @@ pub async fn single() -> Vec<Server> {
 pub async fn clusters(delay: Duration) -> Vec<Server> {
     let mut all = vec![cluster(KVS, load::clustered(), delay).await];
     all.extend(etcd(3, delay).await);
-    ready(&all).await;
     all
 }
 
@@ -198,6 +199,26 @@ async fn cluster(name: &'static str, testbed: Testbed, delay: Duration) -> Serve
     for node in &cluster.nodes {
         node.sees_all_vote().await;
     }
+    of_cluster(name, cluster, proxy)
+}
+
+/// Starts this many `nodes` of kvs and of its previous release, with disks that can be slowed down.
+pub async fn on_own_disks(nodes: usize) -> Vec<(Server, Vec<Stalls>)> {
+    let mut all = Vec::new();
+    for (name, build) in [KVS, OLD].into_iter().zip([binary()].into_iter().chain(old_binary())) {
+        let testbed = if nodes == 1 { load::alone() } else { load::clustered() }.running(build);
+        let (mut started, mut disks) = (Vec::<Node>::new(), Vec::new());
+        for number in 1..=nodes {
+            let mut place = testbed.place(&format!("n{number}"), &Vec::from_iter(started.first()));
+            disks.push(Stalls::new(&mut place).expect("a C compiler"));
+            started.push(place.start().await);
+        }
+        all.push((of_cluster(name, Cluster { nodes: started, testbed }, None), disks));
+    }
+    all
+}
+
+fn of_cluster(name: &'static str, cluster: Cluster, proxy: Option<Proxy>) -> Server {
     Server {
         name,
         protocol: Protocol::Kvs,
@@ -303,7 +324,7 @@ fn spawn(
 }
 
 /// Starts an etcd cluster with `count` members.
-async fn etcd(count: usize, delay: Duration) -> Option<Server> {
+pub async fn etcd(count: usize, delay: Duration) -> Option<Server> {
     let at: Vec<_> = (0..count).map(|_| (free_port(), free_port())).collect();
     let mut faces = Vec::new();
     for (_, peer) in &at {
@@ -333,7 +354,7 @@ async fn etcd(count: usize, delay: Duration) -> Option<Server> {
     let runs = at.iter().enumerate().map(member).collect::<Option<Vec<_>>>()?;
     let processes = runs.iter().map(|(child, _)| child.0.id()).collect();
     let addresses = at.into_iter().map(|(client, _)| client).collect();
-    Some(Server {
+    let etcd = Server {
         name: "etcd",
         protocol: Protocol::Etcd,
         addresses,
@@ -341,7 +362,9 @@ async fn etcd(count: usize, delay: Duration) -> Option<Server> {
         prefix: "",
         authorization: None,
         runs: Rc::new(runs),
-    })
+    };
+    ready(std::slice::from_ref(&etcd)).await;
+    Some(etcd)
 }
 
 /// Starts three Consul servers, with the timing that its guide recommends for production.

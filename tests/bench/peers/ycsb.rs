@@ -8,11 +8,12 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use super::figure::{figure, point};
+use super::figure::{figure, point, spread};
 use super::lines::{Connections, Speaker};
 use super::load::{self, Caller};
-use super::servers::{self, Protocol, Server};
+use super::servers::{self, KVS, Protocol, Server};
 use super::settings::number;
+use super::{chosen, rounds};
 
 /// The guide says to plan for 100 MB of strong keys.
 const STRONG_RECORDS_MAX: u64 = 100_000;
@@ -43,39 +44,64 @@ pub async fn run() {
     for (kind, prefix, records) in
         [("local", "", many), ("strong", "strong/", many.min(STRONG_RECORDS_MAX))]
     {
+        if !chosen("KVS_BENCH_YCSB", kind) {
+            continue;
+        }
         let keys = Arc::new(Keys::new(prefix, records));
-        let servers = servers::clusters(Duration::ZERO).await;
+        let mut servers = servers::clusters(Duration::ZERO).await;
+        servers.extend(servers::old_cluster().await);
         for server in &servers {
             server.turn(fill(server, &keys)).await;
         }
         for workload in WORKLOADS {
-            let name = format!("YCSB {}, {kind} keys", workload.name);
-            let mut peaks = vec![0.0; servers.len()];
+            compare(&format!("YCSB {}, {kind} keys", workload.name), &servers, &keys, workload)
+                .await;
+        }
+    }
+}
+
+/// Finds the load at which each server is fastest, and compares them there in several rounds.
+async fn compare(name: &str, servers: &[Server], keys: &Arc<Keys>, workload: Workload) {
+    let mut peaks = Vec::new();
+    for server in servers {
+        let mut best = Vec::new();
+        let search = async {
             for clients in CLIENTS {
-                for (server, peak) in servers.iter().zip(&mut peaks) {
-                    let mut runs = Vec::new();
-                    for way in server.ways_to_connect() {
-                        runs.push(
-                            server.turn(measure(server, *way, &keys, workload, clients)).await,
-                        );
-                    }
-                    let done =
-                        runs.iter().max_by_key(|it| it.rate() as u64).expect("there is a way");
-                    point(
-                        &name,
-                        server.name,
-                        done.rate(),
-                        done.percentile(99.0).as_secs_f64() * 1e3,
-                    );
-                    if done.rejected() > 0.0 {
-                        println!("{} rejected {:.0} a second", server.name, done.rejected());
-                    }
-                    *peak = done.rate().max(*peak);
+                let mut runs = Vec::new();
+                for way in server.ways_to_connect() {
+                    runs.push((measure(server, *way, keys, workload, clients).await, *way));
                 }
+                let fastest = runs.iter().max_by_key(|(done, _)| done.rate() as u64);
+                let (done, way) = fastest.expect("there is a way");
+                point(name, server.name, done.rate(), done.percentile(99.0).as_secs_f64() * 1e3);
+                if done.rejected() > 0.0 {
+                    println!("{} rejected {:.0} a second", server.name, done.rejected());
+                }
+                best.push((done.rate() as u64, *way, clients));
             }
-            if let [ours, theirs] = peaks[..] {
-                figure(&format!("{name} / etcd"), [ours / theirs]);
-            }
+        };
+        server.turn(search).await;
+        let (_, way, clients) = best.into_iter().max_by_key(|it| it.0).expect("there is a load");
+        peaks.push((server, way, clients, Vec::new()));
+    }
+    for _ in 0..rounds() {
+        for (server, way, clients, rates) in &mut peaks {
+            rates.push(server.turn(measure(server, *way, keys, workload, *clients)).await.rate());
+        }
+        peaks.reverse();
+    }
+    let (.., ours) = peaks.iter().find(|it| it.0.name == KVS).expect("kvs does everything");
+    for (server, _, clients, rates) in &peaks {
+        let (median, least, most) = spread(rates);
+        println!(
+            "{name}, {}: {median:.0}/s ({least:.0} to {most:.0}), {clients} clients",
+            server.name
+        );
+        if server.name != KVS {
+            figure(
+                &format!("{name} / {}", server.name),
+                ours.iter().zip(rates).map(|(a, b)| a / b),
+            );
         }
     }
 }
