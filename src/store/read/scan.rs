@@ -156,17 +156,23 @@ impl Store {
     /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag
     /// before reading the values. Only a few Merkle leaves are read from disk.
     ///
-    /// Returns `None` if the Merkle tree has to catch up first, and the writer has failed or hangs.
+    /// Returns `None` if the writer has failed or hangs, since the Merkle tree may then be behind.
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
     pub async fn range_tag(&self, prefix: &Prefix) -> Result<Option<Uuid>, StorageError> {
         let from = prefix.first();
         let to = prefix.end();
-        if !self.settle((&from, to.as_deref())).await {
-            return Ok(None);
-        }
-        let mut sums = self.blocking(move |store| store.client_sums(&from, to.as_deref())).await?;
+        let sums = async {
+            self.settle((&from, to.as_deref())).await.then_some(())?;
+            Some(self.blocking(move |store| store.client_sums(&from, to.as_deref())).await)
+        };
+        let sums = tokio::select! {
+            biased;
+            () = self.until_hanging() => None,
+            sums = sums => sums,
+        };
+        let Some(mut sums) = sums.transpose()? else { return Ok(None) };
         if let Some(scope) = self.scope_within(prefix) {
             sums.live.add(&self.shared.merkle_key.element(&wire::encode(&scope), &[0; 32]));
         }
@@ -203,11 +209,14 @@ impl Store {
     }
 
     /// Waits until the Merkle tree reflects every visible write to `range`, and every expiry so far.
-    /// Returns `false` if the writer has failed or hangs.
+    /// Returns `false` if the writer has failed.
     async fn settle(&self, range: merkle::KeyBounds<'_>) -> bool {
-        let has_failed = !matches!(self.disk().obstacle(), None | Some(Obstacle::Low { .. }));
+        // During a repair, the writer would not even reject the barrier.
+        if !matches!(self.disk().obstacle(), None | Some(Obstacle::Low { .. })) {
+            return false;
+        }
         // A sweep stops being due while its keys still count as changing, so the order matters.
-        if !has_failed && !self.shared.is_due() && !self.shared.scans.lock().is_changing(range) {
+        if !self.shared.is_due() && !self.shared.scans.lock().is_changing(range) {
             return true;
         }
         let catch_up = async {
@@ -216,11 +225,7 @@ impl Store {
             while self.shared.is_due() && self.maintenance().sweep().await?.more {}
             Ok::<_, WriteError>(())
         };
-        tokio::select! {
-            biased;
-            () = self.until_hanging() => false,
-            caught_up = catch_up => caught_up.is_ok(),
-        }
+        catch_up.await.is_ok()
     }
 
     pub(crate) fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {

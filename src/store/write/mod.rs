@@ -25,6 +25,7 @@ pub(crate) mod shedding;
 pub(crate) mod waiting;
 pub mod writer;
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use tokio::sync::{Semaphore, oneshot};
@@ -80,11 +81,13 @@ impl Store {
         let conditions = write.conditions.iter().map(|c| (write.key.clone(), c.clone()));
         let on_values: Vec<_> = conditions.clone().filter(|(_, c)| c.needs_body()).collect();
         let mut waiter = wait.map(|wait| Waiter::new(self, wait, conditions.collect()));
-        self.prefetch(Prefetch::of_write(&write)).await;
         let arrived_at = self.shared.clock.instant();
         loop {
             let action = |reply| Action::Write(write.clone(), reply);
-            let result = self.submit(action, id, &on_values, &mut waiter, arrived_at).await;
+            let result = {
+                let submit = pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at));
+                self.with_prefetch(Prefetch::of_write(&write), submit).await
+            };
             let (Err(WriteError::PatchNeedsWork), Change::Patch(change)) =
                 (&result, &mut write.change)
             else {
@@ -121,15 +124,19 @@ impl Store {
         let on_values: Vec<_> =
             conditions.iter().filter(|(_, c)| c.needs_body()).cloned().collect();
         let mut waiter = wait.map(|wait| Waiter::new(self, wait, conditions));
-        self.prefetch(Prefetch::of_txn(&txn)).await;
         let mut txn = Arc::new(txn);
         if txn.is_read_only() && txn.compares_values() && id.is_none() {
+            self.prefetch(Prefetch::of_txn(&txn)).await;
             return Box::pin(self.read_only_txn(txn, &on_values, waiter)).await;
         }
         let arrived_at = self.shared.clock.instant();
         loop {
             let action = |reply| Action::Txn(txn.clone(), reply);
-            match self.submit(action, id, &on_values, &mut waiter, arrived_at).await {
+            let result = {
+                let submit = pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at));
+                self.with_prefetch(Prefetch::of_txn(&txn), submit).await
+            };
+            match result {
                 Err(WriteError::PatchNeedsWork) => {
                     self.prepare_patches(Arc::make_mut(&mut txn)).await?;
                 }

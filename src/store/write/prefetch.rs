@@ -1,8 +1,10 @@
-//! Brings what a job will read into memory before the job is queued.
+//! Brings what a job will read into memory before the writer gets to the job.
 //!
 //! The writer reads one record after another, so on a slow disk, every write would wait for the
 //! reads of all those before it. A prefetch decides nothing: the writer still makes each read
 //! itself, and goes to the disk if the entry has been evicted again.
+
+use std::pin::Pin;
 
 use futures_util::future::join_all;
 use uuid::Uuid;
@@ -84,6 +86,20 @@ impl Prefetch {
 }
 
 impl Store {
+    /// Prefetches while a client's `request` waits in the writer's queue. If it joined the queue only
+    /// afterwards, a later write could overtake it, and the writer would not see its backlog.
+    pub(super) async fn with_prefetch<T>(
+        &self,
+        reads: Vec<Prefetch>,
+        mut request: Pin<&mut impl Future<Output = T>>,
+    ) -> T {
+        tokio::select! {
+            biased;
+            () = self.prefetch(reads) => request.await,
+            done = &mut request => done,
+        }
+    }
+
     /// Makes these reads side by side. Errors are left for the writer to find.
     pub(crate) async fn prefetch(&self, mut reads: Vec<Prefetch>) {
         if reads.len() <= INLINE_KEYS_MAX {

@@ -241,6 +241,8 @@ impl Writer {
         shared.metrics.let_go.inc_by(batch.let_go);
         let entries = batch.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
         shared.recent.end_change(entries.take_while(|_| !batch.skips_cache));
+        // The tree's lock and its update can wait for the disk too.
+        self.begin();
         // Readers of the Merkle tree block from here on, so it is safe to respond before updating
         // it.
         let mut tree = shared.tree.write();
@@ -257,6 +259,7 @@ impl Writer {
         self.respond(None);
         let updated = tree.follow(shared.engine.as_ref(), &batch.deltas);
         drop(tree);
+        shared.disk().end_batch(false, shared.clock.instant());
         self.parked.is_stale |= updated.is_err();
         self.count_records();
         updated.and(indexed).and_then(|()| self.check_damage())

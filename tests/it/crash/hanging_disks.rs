@@ -14,7 +14,7 @@ fn document(key: &str) -> String {
 
 async fn start(testbed: &Testbed) -> Option<(Node, Stalls)> {
     let mut place = testbed.place("n1", &[]);
-    place.bear("the disk fails its reads");
+    place.bear("disk fails its reads");
     let stalls = Stalls::new(&mut place)?;
     Some((place.start().await, stalls))
 }
@@ -24,7 +24,7 @@ async fn cached_reads_and_gossip_go_on_while_other_reads_hang() {
     let testbed = Testbed::clustered();
     let Some((mut n1, stalls)) = start(&testbed).await else { return };
     n1.serves().await;
-    n1.client.put("/quorum", r#"{"voters":["n1"],"init":true}"#).await.expect(200);
+    n1.client.put("/quorum", r#"{"voters":["n1"],"init":true,"force":true}"#).await.expect(200);
     let mut paths = Vec::new();
     for n in 0..13 {
         let key = if n % 3 == 1 { format!("strong/{n}") } else { format!("cold/{n}") };
@@ -41,7 +41,7 @@ async fn cached_reads_and_gossip_go_on_while_other_reads_hang() {
     n1.stop().await;
     let n1 = n1.restart().await;
     let mut n2 = testbed.node("n2", &[&n1]).await;
-    n1.shows("n2", "alive").await;
+    n1.shows(&n2.id, "alive").await;
     n1.client.get(&hot).await.expect(200);
 
     stalls.hold_reads(true);
@@ -50,7 +50,7 @@ async fn cached_reads_and_gossip_go_on_while_other_reads_hang() {
         stalls.holds(paths.len() as u64).await;
         assert_eq!(n1.client.get(&hot).await.expect(200).text(), hot_value);
         n2.kill();
-        n1.shows("n2", "down").await;
+        n1.shows(&n2.id, "down").await;
         stalls.hold_reads(false);
     };
     let (answers, ()) = tokio::join!(cold, meanwhile);

@@ -38,8 +38,10 @@ async fn a_page_whose_values_die_while_it_is_read_is_not_the_end() {
     let engine = Arc::new(Racing::default());
     let ops = five(&engine).await;
     engine.remove_after_scan(&["p/1"]);
-    // Without `wait`, the page would be read once more, after the value has died.
-    let first = rig::request("GET", "/scan/p?values=true&wait=1s", Body::empty());
+    let mut first = rig::request("GET", "/scan/p?values=true", Body::empty());
+    // Without a condition, the page would be read once more, after the value has died.
+    let other_tag = format!("\"{}\"", Uuid::nil());
+    first.headers_mut().insert("if-none-match", other_tag.parse().unwrap());
     let first = rig::json(rig::send(&ops, first).await).await;
     assert_eq!(keys(&first), ["p/0"]);
     let next = first["next"].as_str().expect("there is more");
