@@ -5,8 +5,10 @@
 //! also turns line breaks into spaces, so [`ContentForm::Exact`] falls back to base64 in those cases.
 
 use std::borrow::Cow;
+use std::sync::LazyLock;
 
 use bytes::Bytes;
+use quick_cache::sync::Cache;
 use serde_json::value::RawValue;
 
 use kvs_client::api::{Base64, Envelope, RevisionBody, SupersededItem, Written};
@@ -17,6 +19,10 @@ use kvs_store::{CURRENT_BYTES_MAX, Entry, Outcome, Superseded};
 const NESTING_MAX: usize = 8;
 /// How many bytes of escapes even the shortest text may need.
 const ESCAPE_BYTES_FREE: usize = 512;
+
+/// The hashes of the values that have recently passed [`json::check`], in less than 1 MB. Looking for
+/// duplicate members again would take a quarter of the time of a list of documents.
+static CHECKED: LazyLock<Cache<[u8; 32], ()>> = LazyLock::new(|| Cache::new(8192));
 
 /// How values appear in a JSON response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -67,14 +73,14 @@ pub(crate) fn bare<'a>(key: &Key, header: &'a Header) -> Envelope<'a> {
 /// Includes the value if it was loaded.
 pub(crate) fn of_entry<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
     let mut envelope = bare(key, &entry.header);
-    if let Content::Value { content_type, .. } = &entry.header.content {
+    if let Content::Value { content_type, hash, .. } = &entry.header.content {
         if form == ContentForm::Hidden {
             // Even the size would tell `true` from `false`.
             envelope.size = None;
             envelope.omitted = true;
         } else if let Some(body) = &entry.body {
             (envelope.data, envelope.text, envelope.data_base64) =
-                content(content_type, body, form);
+                content((content_type, hash), body, form);
         }
     }
     envelope
@@ -131,11 +137,11 @@ pub(crate) fn written(key: Key, receipt: &Receipt) -> Written<'static> {
 
 pub(crate) fn revision(revision: &kvs_store::Revision, form: ContentForm) -> RevisionBody<'_> {
     let header = &revision.header;
-    let content_type = match &header.content {
-        Content::Value { content_type, .. } => Some(content_type),
+    let kind = match &header.content {
+        Content::Value { content_type, hash, .. } => Some((content_type, hash)),
         Content::Tombstone => None,
     };
-    let value = content_type.zip(revision.body.as_ref());
+    let (content_type, value) = (kind.map(|(it, _)| it), kind.zip(revision.body.as_ref()));
     let (data, text, data_base64) =
         value.map(|(kind, body)| content(kind, body, form)).unwrap_or_default();
     RevisionBody {
@@ -178,12 +184,12 @@ pub(crate) fn superseded(item: &Superseded, form: ContentForm) -> SupersededItem
 
 /// Returns the `data`, `text` and `data_base64` fields for a value. Exactly one is `Some`.
 fn content<'a>(
-    content_type: &ContentType,
+    (content_type, hash): (&ContentType, &[u8; 32]),
     body: &'a [u8],
     form: ContentForm,
 ) -> (Option<Cow<'a, RawValue>>, Option<Cow<'a, str>>, Option<Base64<'a>>) {
     if content_type.is_json()
-        && let Ok(json) = json::checked(body)
+        && let Some(json) = checked_json(hash, body)
     {
         if form == ContentForm::Readable || round_trips(json, body) {
             return (Some(Cow::Borrowed(json)), None, None);
@@ -192,6 +198,13 @@ fn content<'a>(
         return (None, Some(text.into()), None);
     }
     (None, None, Some(Base64(body.into())))
+}
+
+fn checked_json<'a>(hash: &[u8; 32], body: &'a [u8]) -> Option<&'a RawValue> {
+    if CHECKED.get(hash).is_some() {
+        return serde_json::from_slice(body).ok();
+    }
+    json::checked(body).ok().inspect(|_| CHECKED.insert(*hash, ()))
 }
 
 /// Returns `None` if `body` is not UTF-8 or if escaping would bloat it. A response has memory for
@@ -285,6 +298,14 @@ mod tests {
             assert!(text.contains("data_base64") && !text.contains("\"data\""), "{text}");
         }
         assert!(text(&entry("a/b", b"hi")).ends_with(r#""text":"hi"}"#));
+    }
+
+    #[test]
+    fn duplicate_members_are_never_embedded_however_often_they_are_read() {
+        for _ in 0..2 {
+            assert!(text(&entry("application/json", br#"{"a":1,"a":2}"#)).contains(r#""text":"#));
+            assert!(text(&entry("application/json", br#"{"a":1,"b":2}"#)).contains(r#""data":"#));
+        }
     }
 
     #[test]
