@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
-use super::forward::RpcMessage;
+use super::messages::RpcMessage;
 use super::{Peer, QuorumShared};
 use crate::peer::{Link, PeerError, Stream, StreamKind};
 use kvs_core::model::{NodeId, Timestamp};
@@ -83,9 +83,6 @@ struct Heard {
     is_unfit: bool,
     /// When this node first asked for something since the last frame arrived.
     asked_at: Option<Instant>,
-    /// How long the last frame with a vote took, and when the unanswered one was sent.
-    voted_in: Duration,
-    voting_since: Option<Instant>,
 }
 
 struct PendingRequest {
@@ -167,21 +164,6 @@ impl Channel {
         heard.round_trip.max(heard.asked_at.map_or(Duration::ZERO, |at| now - at))
     }
 
-    /// Estimates how long the peer's disk needs to store a vote.
-    pub(super) fn vote_time(&self, now: Instant) -> Duration {
-        let heard = self.heard.lock();
-        let waited = heard.voting_since.map_or(Duration::ZERO, |since| now - since);
-        heard.voted_in.max(waited).saturating_sub(heard.round_trip)
-    }
-
-    fn note_replies(&self, clock: Timestamp, now: Instant) {
-        let heard = &mut *self.heard.lock();
-        heard.clock = Some((clock, now));
-        if let Some(since) = heard.voting_since.take() {
-            heard.voted_in = now - since;
-        }
-    }
-
     /// Whether the peer has said that it cannot decide requests.
     pub(super) fn is_unfit(&self) -> bool {
         self.heard.lock().is_unfit
@@ -254,11 +236,6 @@ impl RequestBacklog {
     }
 }
 
-fn is_vote(request: &VoterRequest) -> bool {
-    use RequestKind::{Accept, BoundedPrepare, Prepare};
-    matches!(request.kind, Accept(..) | BoundedPrepare { .. } | Prepare { .. })
-}
-
 impl QuorumShared {
     /// Sends this node's requests and view to a peer.
     pub(super) async fn run_request_sender(
@@ -307,15 +284,13 @@ impl QuorumShared {
             {
                 continue;
             }
-            let sent_at = self.clock.instant();
-            channel.note_asked(sent_at);
-            channel.heard.lock().voting_since = requests.iter().any(is_vote).then_some(sent_at);
+            channel.note_asked(self.clock.instant());
             stream.send(&wire::encode(&VoterRequests { view, is_unfit, requests })).await?;
 
             let frame = stream.receive().await?.ok_or_else(ChannelError::closed)?;
             let VoterReplies { clock, uptime, replies } = wire::decode(&frame)?;
             let now = self.clock.instant();
-            channel.note_replies(clock, now);
+            channel.heard.lock().clock = Some((clock, now));
             channel.note_heard(uptime, now);
             channel.note_round_trip(link);
             if replies.is_empty() && !is_empty {

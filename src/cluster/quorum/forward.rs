@@ -12,72 +12,24 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use super::channel::{ChannelError, FRAME_BYTES, FRAME_MESSAGES_MAX, RETRY_DELAY};
-use super::relay::WriteId;
-use super::route::VoterHealth;
+use super::messages::{Rpc, RpcFrame, RpcMessage, RpcReply};
+use super::route::Route;
 use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared};
 use crate::peer::{Link, Stream, StreamKind};
-use kvs_core::model::TextPrefix;
-use kvs_core::proto::quorum::{Ballot, ConfigId, Register, RequestKind, Voter, VoterRequest};
+use kvs_core::proto::quorum::{ConfigId, RequestKind, VoterRequest};
 use kvs_core::proto::wire;
-use kvs_store::{Answer, StrongBatch, StrongRequest};
 
 /// How many RPCs a node runs for one peer at a time.
 const RPCS_MAX: usize = 8192;
 /// A voter gives up on a request early by this share of the timeout, so that its reply arrives in
 /// time.
 pub(super) const MARGIN_DIVISOR: u32 = 10;
-
-/// Its format is frozen.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum Rpc {
-    /// From a node that does not vote. It is sent once, and the voter treats it as its own.
-    Request(Register, Box<StrongRequest>),
-    /// From a voter. It may be sent to several, and be proposed by the sender too.
-    Batch(Register, Arc<StrongBatch>),
-    /// See [`QuorumShared::find_registers`].
-    Registers(TextPrefix),
-    /// To check that a majority of these nodes answers.
-    Reach(Vec<Voter>),
-    /// To fetch the registers ahead of a change of voters.
-    Fetch,
-    /// Like [`Self::Request`], but the voter keeps the reply. This and the following variants need
-    /// protocol 11.
-    Write {
-        id: WriteId,
-        register: Register,
-        request: Box<StrongRequest>,
-        /// Earlier writes whose replies have arrived.
-        answered: Vec<WriteId>,
-    },
-    /// For the reply to a write. If the voter has not received the write yet, it will decline it.
-    Outcome(WriteId),
-    /// From a voter that is stopping. The receiver sends it no more requests, and replies once the
-    /// earlier ones are answered.
-    Drain,
-}
-
-/// Its format is frozen.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum RpcReply {
-    /// The node has done nothing that could still take effect, unless the RPC was a batch.
-    Declined,
-    /// For each request its answer, or `None` if it has to be made again.
-    Answers(Vec<Option<Answer>>),
-    Registers(Vec<Register>),
-    Done,
-    NoQuorum(String),
-    OutcomeUnknown,
-    /// Answers [`Rpc::Outcome`] for a write that was declined. [`Self::Declined`] would only be about
-    /// the question.
-    NoEffect,
-}
 
 impl From<QuorumError> for RpcReply {
     fn from(error: QuorumError) -> Self {
@@ -88,35 +40,8 @@ impl From<QuorumError> for RpcReply {
     }
 }
 
-/// Its format is frozen.
-#[derive(Serialize, Deserialize)]
-pub(super) enum RpcMessage {
-    Call {
-        number: u64,
-        config: ConfigId,
-        /// The receiver's uptime after which nothing may be proposed for it. A duration would not
-        /// include the time in transit, and wall clocks can be wrong.
-        deadline: u64,
-        rpc: Rpc,
-    },
-    Reply(u64, RpcReply),
-    /// Needs protocol 11.
-    Health(VoterHealth),
-    /// The receiver lacks the state with this ballot, which is so large that it has to
-    /// [fetch](super::catch_up) it. Needs protocol 11.
-    CatchUp(Register, Ballot),
-}
-
 /// An encoded [`RpcMessage`], and the memory that it takes.
 pub(super) type Encoded = (bytes::Bytes, OwnedSemaphorePermit);
-
-/// Its format is frozen.
-#[derive(Serialize, Deserialize)]
-pub(super) struct RpcFrame {
-    /// The sender's monotonic clock, in milliseconds since it started.
-    uptime: u64,
-    messages: Vec<bytes::Bytes>,
-}
 
 /// The RPCs that are under way on one connection.
 pub(super) struct PendingRpcs {
@@ -309,9 +234,11 @@ impl QuorumShared {
     pub(super) async fn run_rpc(&self, config: ConfigId, rpc: Rpc, deadline: Instant) -> RpcReply {
         let view = self.store.votes().view();
         let has_config = view.config_id == config;
-        let may_propose = has_config && self.may_propose(&view) && !self.is_stopping.load(Relaxed);
+        let voters = self.survey(&view);
+        let may_propose =
+            has_config && voters.route(&[]) == Route::Here && !self.is_stopping.load(Relaxed);
         // Another voter may be better connected.
-        let may_decide = may_propose && self.has_majority(&view.config, |_| true);
+        let may_decide = may_propose && voters.reaches_majority();
         match rpc {
             Rpc::Request(register, request) if may_decide => {
                 self.decide_relayed(&view, register, *request, deadline).await

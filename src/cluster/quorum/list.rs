@@ -21,8 +21,9 @@ use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::forward::{Rpc, RpcReply};
-use super::{HANG_DIVISOR, Peer, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
+use super::messages::{Rpc, RpcReply};
+use super::route::{HANG_DIVISOR, Reason};
+use super::{Peer, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
 use kvs_core::model::{Key, TextPrefix};
 use kvs_core::proto::quorum::{
     ConfigId, Register, RequestKind, VoterConfig, VoterReply, VoterRequest,
@@ -193,7 +194,10 @@ impl QuorumShared {
             if let Some(group) = prefix.group() {
                 return Ok(vec![view.config.register_named(group)]);
             }
-            let found = if view.votes(self.id) && !self.needs_detour(&view.config) {
+            // Even a voter that is unfit to propose can ask the others.
+            let route = self.survey(&view).route(&[]);
+            let is_direct = matches!(route.reason(), None | Some(Reason::Unfit(_)));
+            let found = if view.votes(self.id) && is_direct {
                 let asked = timeout_at(deadline, self.ask_for_registers(&view, prefix));
                 asked.await.map_err(|_| self.no_quorum())?
             } else {

@@ -4,17 +4,19 @@
 //! - `queue` gathers a voter's requests for each register into batches.
 //! - `round` takes the batches of one register to a decision.
 //! - `channel` carries requests to the voters, and theirs to this node's store.
-//! - `forward` carries calls that have another node do the work.
+//! - `forward` carries calls that have another node do the work. `messages` has their formats.
 //! - `relay` uses those for the requests of a node that does not vote.
 //! - `list` reads the keys under a prefix, mostly from this node's replica.
 //! - `catch_up` fetches the large states that this voter has missed.
-//! - `route` knows whether a majority is in reach.
+//! - `route` chooses where a request is decided, from what `health` knows of the voters.
 //! - `voters` founds the quorum, changes its configuration and keeps this node's vote in order.
 
 mod catch_up;
 mod channel;
 mod forward;
+mod health;
 mod list;
+mod messages;
 mod queue;
 mod relay;
 mod round;
@@ -39,7 +41,7 @@ use crate::peer::{Link, Stream};
 use catch_up::{Sending, Staging, Wanted};
 use channel::Channel;
 pub use channel::ChannelError;
-use forward::{PendingRpcs, Rpc, RpcReply};
+use forward::PendingRpcs;
 use kvs_core::model::{Key, Member, NodeId, Receipt, Record, Timestamp};
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, is_chosen,
@@ -49,16 +51,16 @@ use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::Author;
 use kvs_store::{
-    Answer, Duty, Entry, Obstacle, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task,
-    Txn, TxnDone, Unfit, Verdict, Write, WriteError,
+    Answer, Entry, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task, Txn, TxnDone,
+    Unfit, Verdict, Write, WriteError,
 };
 use list::Unseen;
 pub use list::{ListPage, Pages};
+use messages::{Rpc, RpcReply, VoterHealth, WriteId};
 pub use queue::QuorumRunner;
 use queue::RoundInput;
-use relay::{Outcomes, WriteId};
+use relay::Outcomes;
 use round::{Answers, ForwardedBatch, OwnRequest};
-use route::VoterHealth;
 
 /// How many registers one request works on at a time.
 const REGISTERS_AT_ONCE: usize = 128;
@@ -71,11 +73,6 @@ const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// A request is only begun with this share of the timeout left. After an outage, the oldest request
 /// of every batch would otherwise leave no time for an attempt.
 const TIME_LEFT_DIVISOR: u32 = 5;
-/// A voter steps aside once a commit has taken this share of the timeout.
-const HANG_DIVISOR: u32 = 5;
-/// It only steps aside for voters that vote this many times faster. Even on equal disks, one commit
-/// can have to wait for another.
-const FASTER_BY: u32 = 4;
 const POLL_EVERY: Duration = Duration::from_millis(100);
 /// How long a node may take to fetch the registers.
 const FETCH_WAIT: Duration = Duration::from_secs(120);
@@ -471,33 +468,6 @@ impl QuorumShared {
         deadline - (self.timeout / TIME_LEFT_DIVISOR).min(left / 2)
     }
 
-    fn fitness(&self) -> Result<(), Unfit> {
-        self.store.check_fitness(Duty::Propose(self.timeout / HANG_DIVISOR), *self.syncing.borrow())
-    }
-
-    /// Whether this node should decide requests, rather than leave them to another voter.
-    fn is_willing(&self, config: &VoterConfig) -> bool {
-        let are_all_unfit = || self.voter_peers(config).all(|it| it.channel.is_unfit());
-        match self.fitness() {
-            _ if self.needs_detour(config) => false,
-            Ok(()) => true,
-            // If no voter is better off, a slow disk may yet finish, a read needs no clock, and a
-            // delete needs no room.
-            Err(Unfit::Hanging) => are_all_unfit() || !self.is_outpaced(config),
-            Err(Unfit::Clock(_) | Unfit::Storage(Obstacle::Low { .. })) => are_all_unfit(),
-            Err(_) => false,
-        }
-    }
-
-    /// Whether a majority would be much faster without this node's disk. If all disks are slow,
-    /// stepping aside would only throw away the work that has been done.
-    fn is_outpaced(&self, config: &VoterConfig) -> bool {
-        let (own, now) = (self.store.disk().busy_for(), self.clock.instant());
-        let faster =
-            self.voter_peers(config).filter(|it| FASTER_BY * it.channel.vote_time(now) < own);
-        own > self.timeout || faster.count() >= config.needed()
-    }
-
     /// Waits for a condition that nothing announces, such as a disk that hangs.
     async fn poll_until(&self, holds: impl Fn() -> bool) {
         loop {
@@ -511,18 +481,14 @@ impl QuorumShared {
     /// Runs `work`, which needs the writer, until this node steps aside because its disk hangs.
     async fn unless_hanging<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let steps_aside = || {
-            self.fitness() == Err(Unfit::Hanging)
-                && !self.is_willing(&self.store.votes().view().config)
+            let survey = self.survey(&self.store.votes().view());
+            survey.fitness == Err(Unfit::Hanging) && !survey.route(&[]).makes_batches()
         };
         tokio::select! {
             biased;
             done = work => Some(done),
             () = self.poll_until(steps_aside) => None,
         }
-    }
-
-    fn may_propose(&self, view: &QuorumView) -> bool {
-        view.votes(self.id) && self.is_willing(&view.config)
     }
 
     /// Returns the clocks of the other voters that are connected.
@@ -559,7 +525,7 @@ impl QuorumShared {
         }
         let founded = self.store.votes().await_view(|view| view.config.is_founded());
         let view = timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())?;
-        if self.is_cut_off(&view.config) {
+        if self.is_cut_off(&view) {
             return Err(self.explain_no_quorum("has been reachable for quorum.timeout"));
         }
         Ok(view)
@@ -624,7 +590,7 @@ impl QuorumShared {
             // The hash that assigns the registers is keyed by the configuration, so it is only
             // known now.
             let register = register(&view.config);
-            let answer = if view.config.seat(self.id).is_some() && self.is_willing(&view.config) {
+            let answer = if self.survey(&view).route(&[]).makes_batches() {
                 self.decide_here(&view, register, request, start_by, deadline).await?
             } else {
                 let rpc = Rpc::Request(register, Box::new(request.clone()));

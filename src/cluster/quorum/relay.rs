@@ -14,11 +14,12 @@ use futures_util::future::{BoxFuture, Shared, join_all};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::channel::{ASK_AGAIN_MAX, ASK_AGAIN_MIN};
-use super::forward::{MARGIN_DIVISOR, Rpc, RpcReply};
+use super::forward::MARGIN_DIVISOR;
+use super::messages::{Rpc, RpcReply, WriteId};
+use super::route::Route;
 use super::{Peer, Quorum, QuorumError, QuorumShared, TIME_LEFT_DIVISOR};
 use crate::peer::printable;
 use kvs_core::model::NodeId;
@@ -31,16 +32,6 @@ const HEARD_WITHIN: Duration = Duration::from_secs(1);
 const DRAIN_WAIT: Duration = Duration::from_secs(1);
 /// How often a caller checks whether its voter has connected again.
 const RECONNECT_POLL: Duration = Duration::from_millis(20);
-
-/// Names one relayed write at one voter.
-///
-/// Its format is frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct WriteId {
-    /// The voter's uptime at which it forgets the write. It cannot begin the write any later.
-    expires: u64,
-    random: [u8; 16],
-}
 
 /// The replies to relayed writes, until their callers have them or the ids expire.
 #[derive(Default)]
@@ -114,23 +105,12 @@ impl Quorum {
 }
 
 impl QuorumShared {
-    /// Returns the connected voter that is likely to answer first.
-    pub(super) fn nearest_voter(&self, view: &QuorumView, but: &[NodeId]) -> Option<Arc<Peer>> {
-        let now = self.clock.instant();
-        self.voter_peers(&view.config).filter(|peer| !but.contains(&peer.channel.id)).min_by_key(
-            |peer| {
-                let is_unable = peer.channel.is_unfit() || !peer.health.lock().can_decide;
-                (peer.is_silent.load(Relaxed), is_unable, peer.channel.delay(now))
-            },
-        )
-    }
-
-    /// Returns once another voter is likely to answer before `voter`. It checks after each `pause`.
-    async fn await_nearer(&self, voter: &Peer, view: &QuorumView, but: &[NodeId], pause: Duration) {
+    /// Returns once another voter is likely to answer before `voter`.
+    async fn await_nearer(&self, voter: &Peer, view: &QuorumView, but: &[NodeId]) {
+        let patience = self.survey(view).patience();
         loop {
-            sleep(pause).await;
-            let nearest = self.nearest_voter(view, but);
-            if nearest.is_some_and(|nearest| nearest.channel.id != voter.channel.id) {
+            sleep(patience).await;
+            if self.survey(view).nearest(but).is_some_and(|nearest| nearest != voter.channel.id) {
                 return;
             }
         }
@@ -150,33 +130,33 @@ impl QuorumShared {
         let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
         let mut declined = Vec::new();
         let mut pause = ASK_AGAIN_MIN;
-        let mut patience = self.patience(&view.config);
         // A read that has gone to a second voter still takes the reply of the first.
         let (mut replies, mut awaited) = (FuturesUnordered::new(), BTreeSet::new());
         let send = async |voter: Arc<Peer>| {
             (voter.channel.id, self.send_relayed(&voter, view.config_id, rpc, their_deadline).await)
         };
-        while self.store.votes().view().config_id == view.config_id && !self.may_propose(view) {
+        while self.store.votes().view().config_id == view.config_id {
+            let voter = match self.survey(view).route(&declined) {
+                Route::Here => break,
+                Route::Through(voter, _) => self.peer(voter),
+                Route::None(_) => None,
+            };
             let is_late = self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR > their_deadline;
             if self.clock.instant() >= deadline || (is_late && replies.is_empty()) {
                 return Err(self.no_quorum());
             }
-            let Some(voter) = self.nearest_voter(view, &declined) else {
+            let Some(voter) = voter else {
                 declined.clear();
                 sleep(pause).await;
                 pause = ASK_AGAIN_MAX.min(2 * pause);
                 continue;
             };
-            // A silent voter may only be slow. Each one gets longer than the last.
-            let wait = patience;
-            patience = self.timeout.min(2 * patience);
-
             if has_effect && !voter.channel.was_heard_within(HEARD_WITHIN, self.clock.instant()) {
                 let status = VoterRequest { config: view.config_id, kind: RequestKind::Status };
                 tokio::select! {
                     biased;
                     _ = voter.channel.ask(status) => {}
-                    () = self.await_nearer(&voter, view, &declined, wait) => continue,
+                    () = self.await_nearer(&voter, view, &declined) => continue,
                     () = sleep_until(their_deadline) => continue,
                 }
             }
@@ -188,7 +168,7 @@ impl QuorumShared {
             let (from, reply) = tokio::select! {
                 biased;
                 Some(reply) = replies.next() => reply,
-                () = self.await_nearer(&voter, view, &declined, wait), if !has_effect => continue,
+                () = self.await_nearer(&voter, view, &declined), if !has_effect => continue,
                 () = sleep_until(deadline) => (voter.channel.id, None),
             };
             awaited.remove(&from);

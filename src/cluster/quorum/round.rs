@@ -20,26 +20,17 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::channel::{ASK_AGAIN_MAX, ASK_AGAIN_MIN};
-use super::forward::{MARGIN_DIVISOR, Rpc, RpcReply};
+use super::forward::MARGIN_DIVISOR;
+use super::messages::{Rpc, RpcReply};
+use super::route::ATTEMPTS_PER_TIMEOUT_MIN;
 use super::{POLL_EVERY, Peer, QuorumError, QuorumShared};
 use kvs_core::proto::quorum::{
-    Ballot, Base, Proposer, ProposerStep, Register, RequestKind, Seat, Situation, VoterConfig,
+    Ballot, Base, Proposer, ProposerStep, Register, RequestKind, Situation, VoterConfig,
     VoterReply, VoterRequest,
 };
 use kvs_store::{
     Answer, Decision, QuorumView, StrongAttempt, StrongBatch, StrongRequest, VoterTime, WriteError,
 };
-
-/// The bounds on the estimate of an attempt's time.
-const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(1);
-const ATTEMPTS_PER_TIMEOUT_MIN: u32 = 12;
-/// A voter waits for another for this many of its own attempts' time, but a busy machine can stall
-/// for a moment.
-const PATIENCE_ATTEMPTS: u32 = 3;
-const PATIENCE_MIN: Duration = Duration::from_millis(25);
-/// It also allows for this many commits: an accept and the publishing, each of which may have to
-/// wait for another.
-const PATIENCE_COMMITS: u32 = 4;
 
 const VOTES_LOST: &str = "the voters have lost strong writes that were acknowledged, probably because \
                           a disk was set back; start any absent voter, or run `kvs quorum recover \
@@ -177,7 +168,7 @@ impl Round {
     }
 
     /// Returns `None` if only forwarded batches were left and they have been declined, or if this node
-    /// has become willing or unwilling to propose.
+    /// has begun or ceased to be the route of its requests.
     async fn reach_consensus(&mut self, view: &QuorumView) -> Option<RoundOutcome> {
         let shared = Arc::clone(&self.shared);
         let config = &*view.config;
@@ -195,7 +186,7 @@ impl Round {
             self.batches().next()?;
             let step = next.take().unwrap_or_else(|| {
                 time = shared.voter_time(config, self.register);
-                proposer.choose(&self.situation(config, time.as_ref().ok()))
+                proposer.choose(&self.situation(view, time.as_ref().ok()))
             });
             next = match step {
                 ProposerStep::Forward(distinguished) => {
@@ -209,10 +200,10 @@ impl Round {
                 ProposerStep::Pause => {
                     let [random] = shared.clock.random();
                     let attempts = 1.0 + 3.0 * f64::from(random) / 255.0;
-                    sleep(shared.attempt_time(config).mul_f64(attempts)).await;
+                    sleep(shared.survey(view).attempt_time().mul_f64(attempts)).await;
                     None
                 }
-                ProposerStep::Prepare(_) if !shared.is_willing(config) => return None,
+                ProposerStep::Prepare(_) if !shared.may_propose(view) => return None,
                 ProposerStep::Prepare(ballot) => {
                     // A prepare that lacks the state would only interrupt the voters that have it.
                     if shared.is_catching_up(self.register) {
@@ -225,14 +216,14 @@ impl Round {
                     let kind =
                         RequestKind::BoundedPrepare { register: self.register, ballot, known };
                     let prepare = self.ask(view, (kind, None), &mut proposer);
-                    let step = shared.while_willing(config, pin!(prepare)).await?;
+                    let step = shared.while_proposing(view, pin!(prepare)).await?;
                     // The promises have brought fresh readings of the voters' clocks.
                     time = shared.voter_time(config, self.register);
                     Some(step)
                 }
                 ProposerStep::Propose(ballot, base) => {
                     let attempt = self.attempt(view, (ballot, base), &time, &mut proposer);
-                    match shared.while_willing(config, pin!(attempt)).await? {
+                    match shared.while_proposing(view, pin!(attempt)).await? {
                         Some(decision) => return Some(RoundOutcome::Chosen(Box::new(decision))),
                         None => Some(ProposerStep::Yield),
                     }
@@ -256,14 +247,14 @@ impl Round {
         own.chain(self.forwarded.iter().map(|pending| &pending.batch))
     }
 
-    fn situation(&self, config: &VoterConfig, time: Option<&VoterTime>) -> Situation {
-        let (vote, seen) = self.shared.store.votes().vote(config, self.register);
+    fn situation(&self, view: &QuorumView, time: Option<&VoterTime>) -> Situation {
+        let (vote, seen) = self.shared.store.votes().vote(&view.config, self.register);
         let may_expire =
             time.is_none_or(|time| vote.head.ends.is_some_and(|at| at <= time.earliest));
         Situation {
             vote,
             seen,
-            prompt: self.shared.prompt_voters(config),
+            prompt: self.shared.survey(view).prompt_voters(),
             has_forwarded: !self.forwarded.is_empty(),
             needs_clocks: may_expire || self.batches().any(|it| it.sets_lifetime()),
         }
@@ -290,7 +281,7 @@ impl Round {
         tokio::select! {
             biased;
             answers = &mut reply => return answers,
-            () = self.lose_patience(to, &view.config) => {}
+            () = self.lose_patience(to, view) => {}
         }
         self.late.0.lock().push(reply);
         None
@@ -299,13 +290,14 @@ impl Round {
     /// Returns once it is time to do without `proposer`. Interrupting it would waste its work, so the
     /// wait starts afresh whenever it makes progress. It may never have got the batch, so the wait
     /// at most doubles.
-    async fn lose_patience(&self, proposer: &Peer, config: &VoterConfig) {
-        let (shared, seat) = (&self.shared, config.seat(proposer.channel.id));
+    async fn lose_patience(&self, proposer: &Peer, view: &QuorumView) {
+        let (shared, config) = (&self.shared, &view.config);
+        let seat = config.seat(proposer.channel.id);
         let began = shared.clock.instant();
         let (mut last, mut moved_at) = (shared.store.votes().vote(config, self.register), began);
         loop {
             // The patience grows if the disks turn out to be slow.
-            let patience = shared.patience_with_proposer(config);
+            let patience = shared.survey(view).patience_with_proposer();
             let (now, limit) = (shared.clock.instant(), moved_at.min(began + patience) + patience);
             if now >= limit {
                 return;
@@ -335,7 +327,7 @@ impl Round {
         self.forwarded.clear();
         let mut tried = Vec::new();
         loop {
-            let voter = self.shared.nearest_voter(view, &tried)?;
+            let voter = self.shared.peer(self.shared.survey(view).nearest(&tried)?)?;
             tried.push(voter.channel.id);
             if let Some(answers) = self.forward(&voter, view).await {
                 return Some(answers);
@@ -373,7 +365,7 @@ impl Round {
                 *state = shared.staging.state(config, register, ballot);
                 if state.is_none() {
                     // Leaving a promise out is as safe as losing it.
-                    let until = shared.clock.instant() + shared.attempt_time(&view.config);
+                    let until = shared.clock.instant() + shared.survey(view).attempt_time();
                     ahead.get_or_insert((id, ballot, until));
                     continue;
                 }
@@ -521,15 +513,15 @@ impl QuorumShared {
     }
 
     /// Runs a step that needs this node's own vote, until the node steps aside.
-    async fn while_willing<T>(
+    async fn while_proposing<T>(
         &self,
-        config: &VoterConfig,
+        view: &QuorumView,
         step: Pin<&mut impl Future<Output = T>>,
     ) -> Option<T> {
         tokio::select! {
             biased;
             done = step => Some(done),
-            () = self.poll_until(|| !self.is_willing(config)) => None,
+            () = self.poll_until(|| !self.may_propose(view)) => None,
         }
     }
 
@@ -541,46 +533,11 @@ impl QuorumShared {
         self.metrics.quorum_attempts.get_or_create(&[("outcome", outcome)]).inc();
     }
 
-    /// Estimates how long this node needs for a prepare and an accept.
-    fn attempt_time(&self, config: &VoterConfig) -> Duration {
-        let peers = self.voter_peers(config);
-        let mut round_trips: Vec<_> = peers.map(|peer| peer.channel.round_trip()).collect();
-        // Only the nearest majority has to answer, and this node is part of it.
-        round_trips.push(Duration::ZERO);
-        round_trips.sort_unstable();
-        round_trips.truncate(config.needed());
-        let measured = Duration::from_micros(self.accept_micros.load(Relaxed));
-        let accept = round_trips.into_iter().fold(measured, Duration::max);
-        (2 * accept).min(self.timeout / ATTEMPTS_PER_TIMEOUT_MIN).max(ATTEMPT_TIME_MIN)
-    }
-
     /// Updates a moving average, which includes the time that disks and queues take.
     fn note_accept_time(&self, took: Duration) {
         let took = took.min(self.timeout / ATTEMPTS_PER_TIMEOUT_MIN);
         let average = (7 * Duration::from_micros(self.accept_micros.load(Relaxed)) + took) / 8;
         self.accept_micros.store(u64::try_from(average.as_micros()).unwrap_or(u64::MAX), Relaxed);
-    }
-
-    /// How long this node waits for another voter before it does without.
-    pub(super) fn patience(&self, config: &VoterConfig) -> Duration {
-        PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time(config))
-    }
-
-    /// Taking over from a proposer gains nothing if this node would have to wait for slow disks too.
-    fn patience_with_proposer(&self, config: &VoterConfig) -> Duration {
-        self.patience(config).max(PATIENCE_COMMITS * self.majority_commit_time(config))
-    }
-
-    fn prompt_voters(&self, config: &VoterConfig) -> Vec<Seat> {
-        let now = self.clock.instant();
-        let patience = self.patience_with_proposer(config);
-        let mut prompt = Vec::new();
-        for (seat, voter) in config.seats() {
-            if self.peer(voter.id).is_some_and(|peer| peer.channel.delay(now) < patience) {
-                prompt.push(seat);
-            }
-        }
-        prompt
     }
 
     /// Returns the time by the voters whose clocks agree with this node's, if they are a majority.

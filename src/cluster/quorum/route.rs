@@ -1,57 +1,272 @@
-//! Whether this node can reach a majority of the voters, directly or through one of them.
+//! Chooses where a strong request is decided, and how long to wait for another voter.
 //!
-//! Each voter tells its peers when its [`VoterHealth`] changes. A node can therefore refuse a
-//! hopeless request, or answer a health check, without sending a message. None of this affects
-//! safety.
+//! Everything here is a pure function of a [`Survey`]. A poor choice makes a request slow or fail,
+//! but cannot affect safety.
 
-use std::convert::Infallible;
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
+use super::messages::VoterHealth;
+use kvs_core::model::NodeId;
+use kvs_core::proto::quorum::Seat;
+use kvs_store::{Obstacle, Unfit};
 
-use super::forward::RpcMessage;
-use super::{Peer, Quorum, QuorumError, QuorumShared};
-use kvs_core::proto::quorum::VoterConfig;
-use kvs_store::{Duty, Obstacle, QuorumView, Unfit};
-
-const CHECK_EVERY: Duration = Duration::from_secs(1);
-const COMMIT_TIME_STEP: Duration = Duration::from_millis(200);
 /// A link or a disk is slow if it takes this share of the timeout. A write has up to four steps, and
 /// each of them may have to wait for another write's.
 const SLOW_DIVISOR: u32 = 10;
+/// A disk hangs once a commit has taken this share of the timeout.
+pub(super) const HANG_DIVISOR: u32 = 5;
+/// A voter whose disk hangs only steps aside for voters that commit this many times faster. Even on
+/// equal disks, one commit can have to wait for another.
+const FASTER_BY: u32 = 4;
+/// Voters report their commit times in such steps, so that small changes need no message.
+const COMMIT_TIME_STEP: Duration = Duration::from_millis(200);
+/// The bounds on the estimate of an attempt's time.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(1);
+pub(super) const ATTEMPTS_PER_TIMEOUT_MIN: u32 = 12;
+/// A voter waits for another for this many of its own attempts' time, but a busy machine can stall
+/// for a moment.
+const PATIENCE_ATTEMPTS: u32 = 3;
+const PATIENCE_MIN: Duration = Duration::from_millis(25);
+/// It also allows for this many commits: an accept and the publishing, each of which may have to
+/// wait for another.
+const PATIENCE_COMMITS: u32 = 4;
 
-/// What a voter can do for strong requests.
-///
-/// Its format is frozen.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct VoterHealth {
-    /// It has the registers, a working disk and a good clock.
-    pub(super) can_vote: bool,
-    /// It is connected to a majority of the voters.
-    pub(super) reaches_majority: bool,
-    /// It is connected to a majority that can vote, and has room to publish writes.
-    pub(super) can_decide: bool,
-    /// How long its disk takes for a commit.
-    commit_time: Duration,
-    /// How many voters it reaches only over a slow link, or not at all. This is `None` unless it
-    /// has a fast majority without them.
-    bad_links: Option<usize>,
+/// Where a strong request is decided.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum Route {
+    /// On this node.
+    Here,
+    /// On this other voter.
+    Through(NodeId, Reason),
+    /// Not on this node, and no other voter is left to ask.
+    None(Reason),
 }
 
-impl VoterHealth {
-    /// This holds until a voter says otherwise, which one of 0.2.0 never does.
-    pub(super) const ASSUMED: Self = Self {
-        can_vote: true,
-        reaches_majority: true,
-        can_decide: true,
-        commit_time: Duration::ZERO,
-        bad_links: Some(0),
-    };
+/// Why a node leaves its requests to another voter.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Reason {
+    #[error("this node is not a voter")]
+    NotAVoter,
+    #[error("this node reaches no majority that can vote")]
+    NoMajority,
+    #[error("this node's majority is slow, and another voter has better links")]
+    SlowMajority,
+    #[error("{0}")]
+    Unfit(Unfit),
+    #[error("this node is still fetching the strong keys")]
+    Fetching,
 }
 
-/// Rounds up to a whole step, so that small changes need no message. A good disk counts as zero.
+impl Route {
+    pub(super) fn reason(&self) -> Option<&Reason> {
+        match self {
+            Self::Here => None,
+            Self::Through(_, reason) | Self::None(reason) => Some(reason),
+        }
+    }
+
+    /// Whether this node puts its requests into batches of its own. A voter that is fetching does,
+    /// because a batch can be offered to several voters, whereas a relayed write cannot.
+    pub(super) fn makes_batches(&self) -> bool {
+        matches!(self.reason(), None | Some(Reason::Fetching))
+    }
+}
+
+/// What a node knows of itself and of the other voters at one moment.
+#[derive(Clone, Debug)]
+pub(super) struct Survey {
+    /// `quorum.timeout`.
+    pub(super) timeout: Duration,
+    /// How many voters there are, and how many make a majority.
+    pub(super) voters: usize,
+    pub(super) needed: usize,
+    pub(super) role: Role,
+    pub(super) fitness: Result<(), Unfit>,
+    /// How long this node's present commit has taken so far, and how long one takes in all.
+    pub(super) busy_for: Duration,
+    pub(super) commit_time: Duration,
+    /// How long an accept has recently taken.
+    pub(super) accept_time: Duration,
+    /// The other voters that are connected.
+    pub(super) peers: Vec<PeerSurvey>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Role {
+    NotAVoter,
+    /// A voter that does not have the registers yet.
+    Fetching,
+    Voting,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PeerSurvey {
+    pub(super) id: NodeId,
+    pub(super) seat: Seat,
+    /// Whether a heartbeat has gone unanswered.
+    pub(super) is_silent: bool,
+    /// Whether it runs 0.2.0, and so never reports its `health`.
+    pub(super) is_legacy: bool,
+    /// Whether it has asked to be sent no requests, for example because it is stopping.
+    pub(super) is_unfit: bool,
+    pub(super) health: VoterHealth,
+    pub(super) round_trip: Duration,
+    /// The round trip or, if that is longer, how long it has owed this node an answer.
+    pub(super) delay: Duration,
+}
+
+impl PeerSurvey {
+    /// How long its disk takes for a commit. An answer that is overdue tells sooner than its report.
+    fn commit_time(&self) -> Duration {
+        self.health.commit_time.max(self.delay.saturating_sub(self.round_trip))
+    }
+}
+
+impl Survey {
+    /// Chooses the route of a strong request, which the voters in `declined` have turned down.
+    pub(super) fn route(&self, declined: &[NodeId]) -> Route {
+        let reason = if self.role == Role::NotAVoter {
+            Reason::NotAVoter
+        } else if !self.has_voting_majority() && self.has_deciding_peer() {
+            Reason::NoMajority
+        } else if self.has_voting_majority() && self.has_better_connected_peer() {
+            Reason::SlowMajority
+        } else if let Some(unfit) = self.fitness.as_ref().err().filter(|it| self.steps_aside(it)) {
+            Reason::Unfit(unfit.clone())
+        } else if self.role == Role::Fetching {
+            Reason::Fetching
+        } else {
+            return Route::Here;
+        };
+        match self.nearest(declined) {
+            Some(voter) => Route::Through(voter, reason),
+            None => Route::None(reason),
+        }
+    }
+
+    /// Returns the voter that is likely to answer first.
+    pub(super) fn nearest(&self, but: &[NodeId]) -> Option<NodeId> {
+        let rank =
+            |it: &&PeerSurvey| (it.is_silent, it.is_unfit || !it.health.can_decide, it.delay);
+        self.peers.iter().filter(|it| !but.contains(&it.id)).min_by_key(rank).map(|it| it.id)
+    }
+
+    fn steps_aside(&self, unfit: &Unfit) -> bool {
+        // If no voter is better off, a slow disk may yet finish, a read needs no clock, and a delete
+        // needs no room.
+        let has_fit_peer = self.peers.iter().any(|it| !it.is_unfit);
+        match unfit {
+            Unfit::Hanging => {
+                // If all disks are slow, stepping aside would only throw away this node's work.
+                let is_faster = |it: &&PeerSurvey| FASTER_BY * it.commit_time() < self.busy_for;
+                let is_outpaced = self.peers.iter().filter(is_faster).count() >= self.needed;
+                has_fit_peer && (is_outpaced || self.busy_for > self.timeout)
+            }
+            Unfit::Clock(_) | Unfit::Storage(Obstacle::Low { .. }) => has_fit_peer,
+            _ => true,
+        }
+    }
+
+    fn answering(&self) -> impl Iterator<Item = &PeerSurvey> {
+        self.peers.iter().filter(|it| !it.is_silent)
+    }
+
+    /// Returns the answering voters whose link and disk are both fast.
+    fn fast(&self) -> impl Iterator<Item = &PeerSurvey> {
+        let limit = self.timeout / SLOW_DIVISOR;
+        self.answering()
+            .filter(move |it| it.health.can_vote && it.commit_time().max(it.delay) < limit)
+    }
+
+    /// Whether this node is a voter, and makes a majority with these peers.
+    fn is_majority<'a>(&self, peers: impl Iterator<Item = &'a PeerSurvey>) -> bool {
+        self.role != Role::NotAVoter && 1 + peers.count() >= self.needed
+    }
+
+    pub(super) fn reaches_majority(&self) -> bool {
+        self.is_majority(self.answering())
+    }
+
+    fn has_voting_majority(&self) -> bool {
+        self.is_majority(self.answering().filter(|it| it.health.can_vote))
+    }
+
+    pub(super) fn has_deciding_peer(&self) -> bool {
+        self.answering().any(|it| it.health.can_decide)
+    }
+
+    /// Whether a majority is in reach, directly or through one voter.
+    pub(super) fn has_route(&self) -> bool {
+        self.reaches_majority() || self.answering().any(|it| it.health.reaches_majority)
+    }
+
+    /// Counts the voters that this one reaches only over a slow link, or not at all.
+    fn bad_links(&self) -> usize {
+        let good = self.answering().filter(|it| it.round_trip < self.timeout / SLOW_DIVISOR);
+        self.voters.saturating_sub(1 + good.count())
+    }
+
+    /// Whether this voter has no fast majority, and a fast peer has one. A slow disk is slow for
+    /// every proposer, so only better links can make a detour faster.
+    fn has_better_connected_peer(&self) -> bool {
+        let is_better = |it: &PeerSurvey| {
+            !it.is_legacy
+                && !it.is_unfit
+                && it.health.bad_links.is_some_and(|theirs| theirs < self.bad_links())
+        };
+        !self.is_majority(self.fast()) && self.fast().any(is_better)
+    }
+
+    /// Returns what a voter with this `fitness` tells its peers.
+    pub(super) fn health(&self, fitness: &Result<(), Unfit>) -> VoterHealth {
+        let can_vote = self.role == Role::Voting
+            && matches!(fitness, Ok(()) | Err(Unfit::Storage(Obstacle::Low { .. })));
+        VoterHealth {
+            can_vote,
+            reaches_majority: self.reaches_majority(),
+            can_decide: can_vote && fitness.is_ok() && self.has_voting_majority(),
+            commit_time: round_commit_time(self.commit_time.min(self.timeout)),
+            bad_links: self.is_majority(self.fast()).then(|| self.bad_links()),
+        }
+    }
+
+    /// Returns the `time` of each of the fastest peers that make a majority with this node.
+    fn fastest(&self, time: fn(&PeerSurvey) -> Duration) -> impl Iterator<Item = Duration> {
+        let mut times: Vec<_> = self.peers.iter().map(time).collect();
+        times.sort_unstable();
+        times.into_iter().take(self.needed.saturating_sub(1))
+    }
+
+    /// Estimates how long this node needs for a prepare and an accept.
+    pub(super) fn attempt_time(&self) -> Duration {
+        let accept = self.fastest(|it| it.round_trip).fold(self.accept_time, Duration::max);
+        (2 * accept).min(self.timeout / ATTEMPTS_PER_TIMEOUT_MIN).max(ATTEMPT_TIME_MIN)
+    }
+
+    /// How long this node waits for another voter before it does without.
+    pub(super) fn patience(&self) -> Duration {
+        PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time())
+    }
+
+    /// The same for a proposer. Taking over gains nothing if this node would have to wait for slow
+    /// disks too. A disk that hangs is not worth waiting for.
+    pub(super) fn patience_with_proposer(&self) -> Duration {
+        let limit = self.timeout / 2;
+        if self.busy_for >= limit {
+            return self.patience();
+        }
+        let commits = self.fastest(|it| it.health.commit_time).filter(|it| *it < limit);
+        self.patience().max(PATIENCE_COMMITS * commits.fold(self.commit_time, Duration::max))
+    }
+
+    /// Returns the voters that are worth forwarding a batch to.
+    pub(super) fn prompt_voters(&self) -> Vec<Seat> {
+        let patience = self.patience_with_proposer();
+        self.peers.iter().filter(|it| it.delay < patience).map(|it| it.seat).collect()
+    }
+}
+
+/// Rounds up to a whole step. A good disk counts as zero.
 fn round_commit_time(time: Duration) -> Duration {
     if time < COMMIT_TIME_STEP {
         return Duration::ZERO;
@@ -59,159 +274,206 @@ fn round_commit_time(time: Duration) -> Duration {
     COMMIT_TIME_STEP.mul_f64(time.div_duration_f64(COMMIT_TIME_STEP).floor() + 1.0)
 }
 
-impl Quorum {
-    /// Checks that strong reads and writes through this node can be expected to succeed.
-    ///
-    /// # Errors
-    /// Fails if there are no voters, or if no working majority is in reach.
-    pub fn check_health(&self) -> Result<(), QuorumError> {
-        let view = self.0.store.votes().view();
-        if view.config.voters.is_empty() {
-            return Err(QuorumError::Disabled);
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
+    }
+
+    /// Voter a of three healthy ones. b is nearer than c.
+    struct Case {
+        a: Survey,
+        b: PeerSurvey,
+        c: PeerSurvey,
+        declined: Vec<NodeId>,
+    }
+
+    impl Case {
+        fn new() -> Self {
+            let peer = |seat: u8| PeerSurvey {
+                id: NodeId::from_u128(seat.into()),
+                seat,
+                is_silent: false,
+                is_legacy: false,
+                is_unfit: false,
+                health: VoterHealth::ASSUMED,
+                round_trip: ms(seat.into()),
+                delay: ms(seat.into()),
+            };
+            let a = Survey {
+                timeout: ms(5000),
+                voters: 3,
+                needed: 2,
+                role: Role::Voting,
+                fitness: Ok(()),
+                busy_for: ms(0),
+                commit_time: ms(1),
+                accept_time: ms(2),
+                peers: Vec::new(),
+            };
+            Self { a, b: peer(1), c: peer(2), declined: Vec::new() }
         }
-        if self.0.health(&view).can_decide
-            || self.0.count_peers(&view.config, |it| it.can_decide) > 0
-        {
-            return Ok(());
+
+        fn survey(&self) -> Survey {
+            Survey { peers: vec![self.b, self.c], ..self.a.clone() }
         }
-        Err(self.0.explain_no_quorum("is reachable and fit"))
-    }
 
-    /// Waits for as long as this node would refuse strong requests at once.
-    pub async fn await_route(&self) {
-        let is_cut_off = || self.0.is_cut_off(&self.0.store.votes().view().config);
-        if is_cut_off() {
-            self.0.poll_until(|| !is_cut_off()).await;
+        fn hang(&mut self, millis: u64) {
+            self.a.fitness = Err(Unfit::Hanging);
+            (self.a.busy_for, self.a.commit_time) = (ms(millis), ms(millis));
         }
-    }
-}
 
-impl QuorumShared {
-    /// Returns the other voters that are connected and answer their heartbeats.
-    fn answering_peers(&self, config: &VoterConfig) -> impl Iterator<Item = Arc<Peer>> {
-        self.voter_peers(config).filter(|peer| !peer.is_silent.load(Relaxed))
-    }
-
-    /// Counts the answering voters whose health `matches`.
-    fn count_peers(&self, config: &VoterConfig, matches: fn(VoterHealth) -> bool) -> usize {
-        self.answering_peers(config).filter(|peer| matches(*peer.health.lock())).count()
-    }
-
-    /// Returns the answering voters whose link and disk are both fast.
-    fn fast_peers(&self, config: &VoterConfig) -> impl Iterator<Item = Arc<Peer>> {
-        let (now, limit) = (self.clock.instant(), self.timeout / SLOW_DIVISOR);
-        self.answering_peers(config).filter(move |peer| {
-            let health = *peer.health.lock();
-            health.can_vote && health.commit_time.max(peer.channel.delay(now)) < limit
-        })
-    }
-
-    fn has_fast_majority(&self, config: &VoterConfig) -> bool {
-        1 + self.fast_peers(config).count() >= config.needed()
-    }
-
-    fn count_bad_links(&self, config: &VoterConfig) -> usize {
-        let limit = self.timeout / SLOW_DIVISOR;
-        let good = self.answering_peers(config).filter(|peer| peer.channel.round_trip() < limit);
-        config.voters.len().saturating_sub(1 + good.count())
-    }
-
-    /// Whether this voter's own majority is missing or slow, and another voter is better connected.
-    pub(super) fn needs_detour(&self, config: &VoterConfig) -> bool {
-        if !self.has_majority(config, |it| it.can_vote) {
-            return self.count_peers(config, |it| it.can_decide) > 0;
+        fn slow_link_to_c(&mut self) {
+            (self.c.round_trip, self.c.delay) = (ms(1200), ms(1200));
         }
-        if self.has_fast_majority(config) {
-            return false;
-        }
-        // A slow disk is slow for every proposer, so only better links can make a detour faster.
-        let own = self.count_bad_links(config);
-        self.fast_peers(config)
-            .filter(|peer| !peer.channel.is_legacy && !peer.channel.is_unfit())
-            .any(|peer| peer.health.lock().bad_links.is_some_and(|theirs| theirs < own))
-    }
 
-    /// Whether this node is a voter, and makes a majority with the peers whose health `matches`.
-    pub(super) fn has_majority(
-        &self,
-        config: &VoterConfig,
-        matches: fn(VoterHealth) -> bool,
-    ) -> bool {
-        config.seat(self.id).is_some() && 1 + self.count_peers(config, matches) >= config.needed()
-    }
-
-    fn health(&self, view: &QuorumView) -> VoterHealth {
-        // A disk that is merely slow still counts, or a balancer would lose all nodes at once.
-        let fitness = self.store.check_fitness(Duty::Propose(self.timeout), false);
-        let can_vote = view.votes(self.id)
-            && matches!(fitness, Ok(()) | Err(Unfit::Storage(Obstacle::Low { .. })));
-        VoterHealth {
-            commit_time: round_commit_time(self.store.disk().commit_time().min(self.timeout)),
-            bad_links: self
-                .has_fast_majority(&view.config)
-                .then(|| self.count_bad_links(&view.config)),
-            can_vote,
-            reaches_majority: self.has_majority(&view.config, |_| true),
-            can_decide: can_vote
-                && fitness.is_ok()
-                && self.has_majority(&view.config, |it| it.can_vote),
+        fn lose_sight_of_majority(&mut self) {
+            (self.a.voters, self.a.needed, self.c.is_silent) = (5, 3, true);
         }
     }
 
-    /// How long a commit takes on the fastest majority that includes this voter. A disk that hangs
-    /// is not worth waiting for, so it counts as zero.
-    pub(super) fn majority_commit_time(&self, config: &VoterConfig) -> Duration {
-        let (disk, limit) = (self.store.disk(), self.timeout / 2);
-        if disk.busy_for() >= limit {
-            return Duration::ZERO;
+    #[test]
+    fn each_situation_has_its_route() {
+        use Reason::{Fetching, NoMajority, NotAVoter, SlowMajority};
+        use Route::{Here, Through};
+        type Row = (&'static str, fn(&mut Case), Route);
+
+        let (b, c) = (Case::new().b.id, Case::new().c.id);
+        let (hanging, clock) = (Reason::Unfit(Unfit::Hanging), Unfit::Clock(String::new()));
+        let table: &[Row] = &[
+            ("all is well", |_| {}, Here),
+            ("one voter is silent", |it| it.b.is_silent = true, Here),
+            ("one link is slow", Case::slow_link_to_c, Here),
+            ("a new voter", |it| it.a.role = Role::Fetching, Through(b, Fetching)),
+            ("a member", |it| it.a.role = Role::NotAVoter, Through(b, NotAVoter)),
+            (
+                "a member whose nearest voter is stopping",
+                |it| (it.a.role, it.b.is_unfit) = (Role::NotAVoter, true),
+                Through(c, NotAVoter),
+            ),
+            (
+                "a member whose nearest voter owes it an answer",
+                |it| (it.a.role, it.b.delay) = (Role::NotAVoter, ms(30)),
+                Through(c, NotAVoter),
+            ),
+            (
+                "a member with one silent voter and one that cannot decide",
+                |it| {
+                    it.a.role = Role::NotAVoter;
+                    (it.b.is_silent, it.c.health.can_decide) = (true, false);
+                },
+                Through(c, NotAVoter),
+            ),
+            (
+                "a member whose request all voters have declined",
+                |it| (it.a.role, it.declined) = (Role::NotAVoter, vec![it.b.id, it.c.id]),
+                Route::None(NotAVoter),
+            ),
+            ("only b reaches a majority", Case::lose_sight_of_majority, Through(b, NoMajority)),
+            (
+                "nobody reaches a majority",
+                |it| {
+                    it.lose_sight_of_majority();
+                    it.b.health.can_decide = false;
+                },
+                Here,
+            ),
+            (
+                "of five voters, only b has a fast majority",
+                |it| {
+                    (it.a.voters, it.a.needed) = (5, 3);
+                    it.slow_link_to_c();
+                },
+                Through(b, SlowMajority),
+            ),
+            (
+                "b runs 0.2.0, and so may have no fast majority either",
+                |it| {
+                    (it.a.voters, it.a.needed, it.b.is_legacy) = (5, 3, true);
+                    it.slow_link_to_c();
+                },
+                Here,
+            ),
+            (
+                "c's disk is slow for b too",
+                |it| {
+                    (it.a.voters, it.a.needed) = (5, 3);
+                    (it.c.health.commit_time, it.b.health.bad_links) = (ms(800), Some(2));
+                },
+                Here,
+            ),
+            ("a's disk hangs", |it| it.hang(1100), Through(b, hanging.clone())),
+            (
+                "b has reported a slow disk too",
+                |it| {
+                    it.hang(1100);
+                    it.b.health.commit_time = ms(400);
+                },
+                Here,
+            ),
+            (
+                "b has not reported its slow disk yet",
+                |it| {
+                    it.hang(1100);
+                    it.b.delay = ms(400);
+                },
+                Here,
+            ),
+            (
+                "a's disk hangs for longer than a request can wait",
+                |it| {
+                    it.hang(5100);
+                    it.b.health.commit_time = ms(2000);
+                },
+                Through(b, hanging),
+            ),
+            (
+                "a's clock is wrong",
+                |it| it.a.fitness = Err(Unfit::Clock(String::new())),
+                Through(b, Reason::Unfit(clock)),
+            ),
+            (
+                "all clocks are wrong",
+                |it| {
+                    it.a.fitness = Err(Unfit::Clock(String::new()));
+                    (it.b.is_unfit, it.c.is_unfit) = (true, true);
+                },
+                Here,
+            ),
+            (
+                "all disks have failed",
+                |it| {
+                    it.a.fitness = Err(Unfit::Unreadable);
+                    (it.b.is_unfit, it.c.is_unfit) = (true, true);
+                },
+                Through(b, Reason::Unfit(Unfit::Unreadable)),
+            ),
+        ];
+        for (situation, arrange, route) in table {
+            let mut case = Case::new();
+            arrange(&mut case);
+            assert_eq!(case.survey().route(&case.declined), *route, "{situation}");
         }
-        let mut others: Vec<_> =
-            self.voter_peers(config).map(|peer| peer.health.lock().commit_time).collect();
-        others.sort_unstable();
-        others.truncate(config.needed() - 1);
-        others.into_iter().filter(|it| *it < limit).fold(disk.commit_time(), Duration::max)
     }
 
-    fn has_route(&self, config: &VoterConfig) -> bool {
-        self.has_majority(config, |_| true)
-            || self.count_peers(config, |it| it.reaches_majority) > 0
+    #[test]
+    fn a_voter_reports_only_what_its_peers_would_not_assume() {
+        let mut case = Case::new();
+        assert_eq!(case.survey().health(&Ok(())), VoterHealth::ASSUMED);
+        case.a.commit_time = ms(300);
+        case.slow_link_to_c();
+        let slow = VoterHealth { commit_time: ms(400), bad_links: Some(1), ..VoterHealth::ASSUMED };
+        assert_eq!(case.survey().health(&Ok(())), slow);
     }
 
-    /// Whether this node has had no route to a majority for a whole `quorum.timeout`.
-    pub(super) fn is_cut_off(&self, config: &VoterConfig) -> bool {
-        let since = *self.without_route_since.lock();
-        since.is_some_and(|since| self.clock.instant() - since >= self.timeout)
-            && !self.has_route(config)
-    }
-
-    /// Notes when the route was lost, and forgets the relayed writes that have had their time.
-    pub(super) async fn run_timers(&self) -> Infallible {
-        loop {
-            self.clock.tick(CHECK_EVERY).await;
-            self.outcomes.expire(self.uptime());
-            let config = self.store.votes().view().config;
-            let is_lost = config.is_founded() && !self.has_route(&config);
-            let mut since = self.without_route_since.lock();
-            *since = is_lost.then(|| since.unwrap_or(self.clock.instant()));
-        }
-    }
-
-    /// Tells a peer of each change in this voter's health.
-    pub(super) async fn run_health_sender(&self, peer: &Peer) -> Infallible {
-        if peer.channel.is_legacy {
-            return std::future::pending().await;
-        }
-        let mut told = VoterHealth::ASSUMED;
-        loop {
-            let view = self.store.votes().view();
-            let health = self.health(&view);
-            let is_news = health != told && view.config.seat(self.id).is_some();
-            if is_news && peer.enqueue(&RpcMessage::Health(health)) {
-                told = health;
-            }
-            // A node that has just started, or has new voters, is about to be well.
-            let pause = if told == VoterHealth::ASSUMED { CHECK_EVERY } else { CHECK_EVERY / 4 };
-            self.clock.tick(pause).await;
-        }
+    #[test]
+    fn a_voter_waits_longer_for_a_proposer_if_its_own_majority_is_slow() {
+        let mut case = Case::new();
+        (case.b.delay, case.b.health.commit_time) = (ms(500), ms(400));
+        assert_eq!(case.survey().prompt_voters(), [case.c.seat]);
+        case.c.health.commit_time = ms(400);
+        assert_eq!(case.survey().prompt_voters(), [case.b.seat, case.c.seat]);
     }
 }

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::forward::{Rpc, RpcFrame, RpcMessage, RpcReply};
+use super::messages::{Rpc, RpcFrame, RpcMessage, RpcReply};
 use kvs_core::proto::quorum::{VoterReplies, VoterRequests};
 use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::{site, wire};

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::forward::{Rpc, RpcReply};
+use super::messages::{Rpc, RpcReply};
 use super::{FETCH_WAIT, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
 use kvs_core::model::NodeId;
 use kvs_core::model::status::{NamedVoter, QuorumStatus, VoterState};
