@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use reqwest::Method;
 use serde_json::json;
+use uuid::Uuid;
 
 use super::files;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
@@ -73,8 +74,12 @@ pub(crate) enum TokenCommand {
     /// closed.
     Revoke {
         /// The token, or its ID (shown as jti by `kvs token show` and `kvs token new -o json`)
-        #[arg(value_name = "TOKEN|JTI")]
-        revoked: String,
+        #[arg(value_name = "TOKEN|JTI", required_unless_present = "jti")]
+        revoked: Option<String>,
+        /// Revoke this ID as it is, for a token from an issuer whose IDs are not UUIDs. Nodes keep
+        /// no list of tokens, so they cannot tell you if the ID is wrong
+        #[arg(long, value_name = "ID", conflicts_with = "revoked")]
+        jti: Option<String>,
     },
 }
 
@@ -119,7 +124,11 @@ pub(crate) fn token(
         TokenCommand::New(args) => new(args, out),
         TokenCommand::Renew(args) => renew(args, out),
         TokenCommand::Show { shown } => show(shown, out),
-        TokenCommand::Revoke { revoked } => block_on(revoke(&open()?, revoked, out)),
+        TokenCommand::Revoke { revoked, jti } => {
+            let jti =
+                jti.clone().map_or_else(|| id_of(revoked.as_deref().unwrap_or_default()), Ok)?;
+            block_on(revoke(&open()?, jti, out))
+        }
     }
 }
 
@@ -226,8 +235,8 @@ fn show(token: &str, out: &mut Output<'_>) -> Result {
     Ok(())
 }
 
-async fn revoke(client: &Client, token: &str, out: &mut Output<'_>) -> Result {
-    let body = json!(RevokeBody { jti: id_of(token)? });
+async fn revoke(client: &Client, jti: String, out: &mut Output<'_>) -> Result {
+    let body = json!(RevokeBody { jti });
     let request =
         NodeRequest::for_this_node(Method::POST, "/access/revocations").body(body.to_string());
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
@@ -238,16 +247,27 @@ async fn revoke(client: &Client, token: &str, out: &mut Output<'_>) -> Result {
     )
 }
 
-/// Accepts a token or a token ID and returns the ID. Rejects file names and malformed tokens,
-/// because treating them as IDs would appear to succeed without revoking anything.
+/// Accepts a token or a token ID and returns the ID. Anything else would appear to succeed without
+/// revoking anything.
 fn id_of(text: &str) -> Result<String> {
-    match read_token(text) {
-        Ok((claims, _)) => Ok(claims.jti),
-        Err(_) if Path::new(text).is_file() => Err(CliError::Usage(format!(
-            "{0} is a file, not a token; try `kvs token revoke \"$(cat {0})\"`",
-            printable(text)
-        ))),
-        Err(_) if !text.starts_with("eyJ") => Ok(text.to_owned()),
-        Err(error) => Err(CliError::Usage(format!("{error}; pass the full token or its ID (jti)"))),
+    let (text, file) = (text.trim(), text.trim().trim_start_matches('@'));
+    // A node compares IDs as text, so another spelling of a UUID would not match.
+    if Uuid::try_parse(text).is_ok_and(|id| id.to_string() == text) {
+        return Ok(text.to_owned());
     }
+    let why = match read_token(text) {
+        Ok((claims, _)) => return Ok(claims.jti),
+        Err(_) if Path::new(file).is_file() => {
+            format!("{0} is a file; try `kvs token revoke \"$(cat {0})\"`", printable(file))
+        }
+        Err(error) if text.starts_with("eyJ") => {
+            format!("{error}; pass the full token or its ID (jti)")
+        }
+        // The text may be a secret, so it is not repeated.
+        Err(_) => "that is neither a token nor a token's ID; pass the full token, or the whole ID \
+                   exactly as `kvs token show` prints it. A token cannot be revoked by its subject. \
+                   For an ID from another issuer, use --jti"
+            .to_owned(),
+    };
+    Err(CliError::Usage(format!("nothing was revoked: {why}")))
 }

@@ -95,6 +95,12 @@ async fn a_revoked_token_is_rejected() {
     assert!(refused.contains("the token was revoked"), "{refused}");
     guarded.ask_with(&admin, Method::GET, "/scan/", &[], "").await.expect(200);
     revoke(&admin, &worker[..worker.len() / 2]).failed(2, &["pass the full token"]);
+    let id = "0191b2c4-7d3e-7a10-8c55-3f2a9e6b1d04";
+    for mistake in ["till-1", "@worker.token", "-", "no/such/file", &id[..8], &id.to_uppercase()] {
+        revoke(&admin, mistake).failed(2, &["nothing was revoked", "--jti"]);
+    }
+    revoke(&admin, id).expect(0);
+    assert!(revoke(&admin, "--jti=till-1").expect(0).text().starts_with("revoked token till-1"));
 }
 
 #[tokio::test]
