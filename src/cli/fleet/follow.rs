@@ -12,7 +12,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::attempt::{Attempt, RETRY_MAX, RETRY_MIN};
-use super::ownership::{self, UNSAFE};
+use super::ownership::{Trust, UNSAFE};
 use super::report::{Reporter, without_files};
 use super::versions::{Files, Versions, WantedFile, first_altered};
 use super::{
@@ -41,6 +41,9 @@ const LOOK_PAUSE: Duration = Duration::from_millis(50);
 /// How often the files and the report are checked while nothing changes.
 const IDLE_WAIT: Duration = Duration::from_secs(20);
 
+const USE_A_COPY: &str = "have the reload give your program a copy of the files in another \
+                          directory, or pass --trust-writers if that user may run any command as the \
+                          follower's user";
 const NO_FILES: &str = "the follower has not installed any files yet";
 const INTERRUPTED: &str = "the follower was killed during the check or the reload; make sure that \
                            these commands neither stop the follower nor reboot the machine";
@@ -55,9 +58,10 @@ reload fails, the last good files are put back and reloaded. Both commands run i
 directory of the version that is being checked or loaded. The follower accepts only an apply that
 was sent to a member, so the clients of a site cannot choose the files.
 
-No other user may own or be able to write to DIR, or a directory above it. If a file is edited or
-deleted there, the follower only reports a warning. The next version replaces the file, and so does
-`kvs apply --restore`. A program that rewrites its own settings should work on a copy.
+No other user may own or be able to write to DIR or a directory above it, unless you pass
+--trust-writers. If a file is edited or deleted there, the follower only reports a warning. The next
+version replaces the file, and so does `kvs apply --restore`. A program that rewrites its own
+settings should work on a copy.
 
 On a site, the follower writes its status for `kvs rollout` to the key
 WRITE/.kvs-rollout/SITE/PREFIX, where WRITE is a prefix that the site may write. Run only one
@@ -95,9 +99,17 @@ pub(crate) struct Follow {
     /// port and supply the files
     #[arg(long)]
     no_plain_http: bool,
+    /// Use DIR even if other users own it or can write to it, as with a Kubernetes `emptyDir` or a
+    /// team's directory. Any of them can then run any command as the follower's user
+    #[arg(long)]
+    trust_writers: bool,
 }
 
 impl Follow {
+    fn trust(&self) -> Trust {
+        if self.trust_writers { Trust::Writers } else { Trust::Owner }
+    }
+
     fn settings_hash(&self) -> String {
         let all = json!([self.prefix.as_str(), self.check, self.reload, self.timeout]);
         hash_of(all.to_string().as_bytes())
@@ -152,7 +164,7 @@ pub(crate) async fn follow(
     if !args.once {
         return keep_following(connection, client, args, out).await;
     }
-    let versions = Versions::open(&args.dir)?.ok_or_else(|| in_use(&args.dir))?;
+    let versions = Versions::open(&args.dir, args.trust())?.ok_or_else(|| in_use(&args.dir))?;
     let mut follower = Follower::start(args, client, versions, out).await;
     follower.update(out).await?;
     follower.check_files();
@@ -184,7 +196,7 @@ async fn keep_following(
     let mut reporter = Reporter::new(&args.prefix, args.report.as_ref());
     let (mut last_problem, mut was_unsafe) = (String::new(), false);
     loop {
-        let opened = match Versions::open(&args.dir) {
+        let opened = match Versions::open(&args.dir, args.trust()) {
             Ok(Some(versions)) if was_unsafe => versions.distrust().map(|()| Some(versions)),
             opened => opened,
         };
@@ -384,17 +396,26 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Reports an edit of the files in use. Undoing it would restart a program that rewrites its own
-    /// settings for ever.
+    /// Reports if the files in use have been opened to another user, or edited. Undoing an edit would
+    /// restart a program that rewrites its own settings for ever.
     fn check_files(&mut self) {
         let Some((running, report)) = self.running.as_mut().zip(self.report.as_mut()) else {
             return;
         };
+        let current = self.versions.current().unwrap_or_default();
+        let checked = self.args.reload.as_ref().map(|_| self.args.trust().check_tree(&current));
+        let warning = checked.and_then(Result::err).filter(|why| why.code() == UNSAFE).map(|why| {
+            format!("a rollback to these files will not work, because {why}; {USE_A_COPY}")
+        });
+        if let Some(warning) = warning.as_ref().filter(|_| warning != report.warning) {
+            note(warning);
+        }
+        report.warning = warning;
+
         let fingerprint = self.versions.fingerprint(&running.files);
         if running.fingerprint.replace(fingerprint) == Some(fingerprint) {
             return;
         }
-        let current = self.versions.current().unwrap_or_default();
         let edited = first_altered(&current, &running.files).map(Key::to_string);
         if let Some(name) = edited.as_ref().filter(|_| edited != report.edited) {
             note(&format!("{name} was edited or deleted; `kvs apply --restore` puts it back"));
@@ -494,6 +515,7 @@ impl<'a> Follower<'a> {
             follower: self.versions.id(),
             error,
             edited: None,
+            warning: None,
             has_heartbeat: !self.args.once,
         };
         // The output of a retry often differs only in its times, which are not worth sending.
@@ -562,9 +584,8 @@ impl<'a> Follower<'a> {
     async fn activate(&self, version: &Path) -> Result<(), String> {
         self.versions.switch(version).map_err(|error| error.to_string())?;
         if self.args.reload.is_some() {
-            ownership::check_tree(version).map_err(|why| {
-                format!("the reload was not run: {why}; give your program a copy of the files")
-            })?;
+            let checked = self.args.trust().check_tree(version);
+            checked.map_err(|why| format!("the reload was not run: {why}; {USE_A_COPY}"))?;
         }
         let reloaded = hook::run(self.args.reload.as_deref(), version, self.args.timeout).await;
         reloaded.map_err(|why| format!("the reload {why}"))?;

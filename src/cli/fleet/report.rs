@@ -97,6 +97,7 @@ fn fit(mut report: FollowerReport) -> FollowerReport {
     while json!(report).to_string().len() as u64 > NOTE_BYTES_MAX {
         report.error = report.error.map(halve);
         report.edited = report.edited.map(halve);
+        report.warning = report.warning.map(halve);
     }
     report
 }

@@ -311,6 +311,8 @@ fn show(prefix: &Prefix, rollout: &Rollout, out: &mut Output<'_>) -> Result {
             rollout.sites.iter().filter(|it| it.state == state).map(straggler).collect(),
         ));
     }
+    let warned = rollout.sites.iter().filter(|it| it.state == "running" && it.reason.is_some());
+    groups.push(("warning", warned.map(straggler).collect()));
     let unwell = rollout.sites.iter().filter(|it| it.state == "running" && it.health == "failing");
     let remark = "runs it, but has another problem, which `kvs site list` shows";
     groups.push(("failing", unwell.map(|it| format!("{:<width$}  {remark}", it.name)).collect()));

@@ -23,7 +23,7 @@ use serde_json::json;
 
 use super::attempt::Attempt;
 use super::hash_of;
-use super::ownership::{self, UNSAFE, dir_builder};
+use super::ownership::{Trust, UNSAFE, dir_builder};
 use crate::data::write::VALUE_BYTES_MAX;
 use crate::error::{CliError, Result};
 use kvs_core::model::Key;
@@ -60,6 +60,7 @@ impl WantedFile {
 /// Versions are named by their absolute paths.
 pub(super) struct Versions {
     root: PathBuf,
+    trust: Trust,
     lock: File,
     /// The only files that the draft can have, and their modes. Empty if that is unknown.
     drafted: Vec<(Key, u32)>,
@@ -67,20 +68,22 @@ pub(super) struct Versions {
 
 impl Versions {
     /// Creates the directory if needed, and locks it. Returns `None` if another follower has it.
-    pub(super) fn open(dir: &Path) -> Result<Option<Self>> {
+    pub(super) fn open(dir: &Path, trust: Trust) -> Result<Option<Self>> {
         // A `chown` would keep whatever that user has put there.
         let advice = "choose a new directory that only the follower's user can change, such as one \
-                      in /var/lib/kvs-follow. Do not chown the old one, which may have planted files";
-        Self::lock(dir).map_err(|error| match error.code() {
+                      in /var/lib/kvs-follow. Do not chown the old one, which may have planted files. \
+                      If everyone who can write there may run any command as the follower's user, \
+                      add --trust-writers instead";
+        Self::lock(dir, trust).map_err(|error| match error.code() {
             UNSAFE => error.context(|why| format!("{why}; {advice}")),
             _ => error,
         })
     }
 
-    fn lock(dir: &Path) -> Result<Option<Self>> {
+    fn lock(dir: &Path, trust: Trust) -> Result<Option<Self>> {
         let fail = CliError::file("use", dir);
-        let root = ownership::reach(dir)?;
-        check_owners(&root)?;
+        let root = trust.reach(dir)?;
+        check_owners(&root, trust)?;
         for (name, is_link) in [(CURRENT, true), (FALLBACK, true), (VERSIONS, false), (LOCK, false)]
         {
             let path = root.join(name);
@@ -93,7 +96,7 @@ impl Versions {
         let lock = File::options().append(true).create(true).mode(0o600).open(root.join(LOCK));
         let lock = lock.map_err(&fail)?;
         match lock.try_lock() {
-            Ok(()) => Ok(Some(Self { root, lock, drafted: Vec::new() })),
+            Ok(()) => Ok(Some(Self { root, trust, lock, drafted: Vec::new() })),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(error)) => Err(fail(error)),
         }
@@ -103,7 +106,7 @@ impl Versions {
     pub(super) fn is_lost(&self) -> bool {
         let inode = |found: io::Result<fs::Metadata>| found.ok().map(|it| it.ino());
         inode(self.lock.metadata()) != inode(self.root.join(LOCK).metadata())
-            || check_owners(&self.root).is_err()
+            || check_owners(&self.root, self.trust).is_err()
     }
 
     /// Counts no version as good any more, because another user may have changed it.
@@ -189,7 +192,7 @@ impl Versions {
     pub(super) fn draft(&mut self, files: &Files) -> Result<Files> {
         let draft = self.root.join(DRAFT);
         let modes: Vec<_> = files.iter().map(|(name, file)| (name.clone(), file.mode())).collect();
-        let is_reused = self.drafted == modes && ownership::check_tree(&draft).is_ok();
+        let is_reused = self.drafted == modes && self.trust.check_tree(&draft).is_ok();
         if !is_reused {
             self.discard_draft();
             dir_builder().create(&draft).map_err(CliError::file("create", &draft))?;
@@ -302,7 +305,8 @@ impl Versions {
                 if let Ok(found) = path.symlink_metadata()
                     && found.is_file()
                     && found.mode() & OTHERS != 0
-                    && let Err(error) = set_mode(&version, &path, found.mode() & !OTHERS)
+                    && let Err(error) =
+                        set_mode(self.trust, &version, &path, found.mode() & !OTHERS)
                 {
                     crate::note(&format!("cannot make {} private: {error}", path.display()));
                 }
@@ -322,14 +326,14 @@ impl Versions {
 }
 
 /// Checks the directory, and those of the follower's own entries in it that exist.
-fn check_owners(root: &Path) -> Result {
+fn check_owners(root: &Path, trust: Trust) -> Result {
     let paths = [root.to_owned(), root.join(VERSIONS), root.join(LOCK)];
-    paths.iter().filter(|it| it.symlink_metadata().is_ok()).try_for_each(|it| ownership::check(it))
+    paths.iter().filter(|it| it.symlink_metadata().is_ok()).try_for_each(|it| trust.check(it))
 }
 
 /// Whoever can write to the `version` could replace `path` with a symlink to any file.
-fn set_mode(version: &Path, path: &Path, mode: u32) -> Result<(), String> {
-    ownership::check_tree(version).map_err(|error| error.to_string())?;
+fn set_mode(trust: Trust, version: &Path, path: &Path, mode: u32) -> Result<(), String> {
+    trust.check_tree(version).map_err(|error| error.to_string())?;
     fs::set_permissions(path, Permissions::from_mode(mode)).map_err(|error| error.to_string())
 }
 

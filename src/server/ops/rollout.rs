@@ -80,7 +80,7 @@ impl RolloutReader<'_> {
             rollout.keys.retain(|_| with_keys);
             if let Some(manifest) = &rollout.manifest {
                 for site in sites {
-                    let site = with_edits(store, site)?;
+                    let site = with_warnings(store, site)?;
                     rollout.sites.push(progress(store, &caller, &prefix, manifest.uuid, &site)?);
                 }
             }
@@ -141,12 +141,16 @@ pub(super) fn latest_reports(
     Ok(found.into_iter().map(|(_, prefix, report)| (prefix, report)).collect())
 }
 
-/// Adds the edits that a site's followers have reported.
-pub(super) fn with_edits(store: &StoreReader, site: SiteView) -> Result<SiteView, StorageError> {
+/// Adds the edits and warnings that a site's followers have reported.
+pub(super) fn with_warnings(store: &StoreReader, site: SiteView) -> Result<SiteView, StorageError> {
     let record = &site.record;
-    let reports = latest_reports(store, &record.name, record.id, &record.scope)?.into_values();
-    let edit_reports = reports.filter_map(|(key, report)| report.edited.map(|_| key)).collect();
-    Ok(SiteView { edit_reports, ..site })
+    let reports = latest_reports(store, &record.name, record.id, &record.scope)?;
+    let keys = |has: fn(&FollowerReport) -> bool| {
+        reports.values().filter(|(_, report)| has(report)).map(|(key, _)| key.clone()).collect()
+    };
+    let (edit_reports, warning_reports) =
+        (keys(|it| it.edited.is_some()), keys(|it| it.warning.is_some()));
+    Ok(SiteView { edit_reports, warning_reports, ..site })
 }
 
 fn relative<'a>(prefix: &Prefix, key: &'a Key) -> &'a str {
@@ -263,7 +267,15 @@ fn progress(
             ("failed", stopped.map(|fault| describe_fault(&record.name, fault)))
         }
         Some((key, report)) if has_reported => match report.error {
-            None if site.state == SiteState::Connected => ("running", None),
+            None if site.state == SiteState::Connected => {
+                let describe = |warning| {
+                    if caller.may_read(key) {
+                        return format!("runs it, but reports:\n{warning}");
+                    }
+                    format!("runs it, but could not roll back; {} says why", quoted(key.as_str()))
+                };
+                ("running", report.warning.map(describe))
+            }
             None => ("last_ran", Some("it ran this apply when it was last connected".to_owned())),
             // Clients show all but the first line as a quotation.
             Some(error) if caller.may_read(key) => {

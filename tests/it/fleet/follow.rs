@@ -339,6 +339,23 @@ async fn no_command_runs_where_another_user_can_write() {
 }
 
 #[tokio::test]
+async fn an_option_trusts_whoever_can_write_to_the_directory() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let (source, shop) = (Source::new(&[("v", "good")]), Source::new(&[("out/x", "")]));
+    source.apply(&node, &[]).expect(0);
+    // Kubernetes gives an emptyDir this mode.
+    shop.set_mode("out", 0o2777);
+    once(&node, &shop, &[]).failed(1, &["--trust-writers", "run any command"]);
+    let reload = format!("chmod 666 v && grep good v >>{}", shop.path("loaded"));
+    let options = ["--trust-writers", "--reload", &reload];
+    once(&node, &shop, &options).expect(0);
+    source.write("v", "bad");
+    source.apply(&node, &[]).expect(0);
+    once(&node, &shop, &options).failed(1, &["the reload failed"]);
+    assert_eq!(fs::read_to_string(shop.path("loaded")).unwrap(), "good\ngood\n");
+}
+
+#[tokio::test]
 async fn neither_a_planted_link_nor_a_lax_umask_lets_others_in() {
     let node = Testbed::alone().node("n1", &[]).await;
     Source::new(&[("bin/run", "")]).apply(&node, &[]).expect(0);

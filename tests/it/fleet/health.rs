@@ -93,6 +93,25 @@ async fn a_follower_that_fails_or_dies_shows_everywhere() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn the_first_apply_warns_if_a_rollback_would_not_work() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let site = site::start(&hub, "shop", &SHOP).await;
+    let (source, shop) = (Source::new(&[("conf", "1")]), Source::new(&[]));
+    let mut options = vec!["--reload", "mkdir -p -m 777 temp"];
+    let follower = Follower::start(&site, shop.path("out"), &options);
+    let said = source.apply(&hub, &["--wait", "5m"]).expect(0).text();
+    assert!(said.contains("a rollback to these files will not work"), "{said}");
+    assert!(said.contains("/temp") && said.contains("a copy of the files"), "{said}");
+    shows(&hub, "shop", "warning", "could not roll back").await;
+
+    drop(follower);
+    options.push("--trust-writers");
+    let _follower = Follower::start(&site, shop.path("out"), &options);
+    shows(&hub, "shop", "good", "").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn an_edit_is_a_warning_until_a_new_version_or_a_request_undoes_it() {
     let hub = Testbed::clustered().node("n1", &[]).await;
     let site = site::start(&hub, "shop", &SHOP).await;

@@ -106,6 +106,9 @@ pub struct FollowerReport {
     /// The first file that has been edited or deleted since it was installed. That is no failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub edited: Option<String>,
+    /// Why the follower could not roll back to these files, and what to do about it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// The first 128 bits of a BLAKE3 hash, in hex.

@@ -56,8 +56,8 @@ pub struct SiteProgress {
     #[serde(default = "super::sites::unknown")]
     #[schemars(extend("enum" = ["failing", "warning", "unknown", "good"]))]
     pub health: String,
-    /// Why it is not `running`. Any lines after the first are the site's own words, which need the
-    /// `read` scope for its report.
+    /// Why it is not `running`, or else a warning. Any lines after the first are the site's own
+    /// words, which need the `read` scope for its report.
     pub reason: Option<String>,
     #[schemars(with = "Option<DateTimeSchema>")]
     pub last_contact_at: Option<String>,

@@ -72,8 +72,15 @@ impl SiteView {
                 argument(report)
             )
         });
-        let warnings =
-            warnings.into_iter().flatten().chain(edits).map(|text| (Health::Warning, text));
+        let rollbacks = self.warning_reports.iter().map(|report| {
+            format!(
+                "a follower there could not roll back a bad change; `kvs get {}` says why, and what \
+                 to do",
+                argument(report)
+            )
+        });
+        let warnings = warnings.into_iter().flatten().chain(rollbacks).chain(edits);
+        let warnings = warnings.map(|text| (Health::Warning, text));
         failures.map(|text| (Health::Failing, text)).chain(warnings).collect()
     }
 }

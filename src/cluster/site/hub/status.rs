@@ -64,6 +64,8 @@ pub struct SiteView {
     pub is_nearing_cap: bool,
     /// Its followers' reports of edited files. Those are clients' keys, so the server fills this in.
     pub edit_reports: Vec<Key>,
+    /// The same for the followers that could not roll back.
+    pub warning_reports: Vec<Key>,
 }
 
 fn folder(site: SiteNumber) -> String {
@@ -153,6 +155,7 @@ impl Hub {
             faults: latest.and_then(|it| it.faults.clone()),
             is_nearing_cap: self.store().hub().is_nearing_cap(number) && !self.reaches_all(),
             edit_reports: Vec::new(),
+            warning_reports: Vec::new(),
         })
     }
 

@@ -2,7 +2,7 @@
 
 use super::Admin;
 use crate::ops::commit::SetSite;
-use crate::ops::rollout::with_edits;
+use crate::ops::rollout::with_warnings;
 use crate::ops::{Error, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_client::api::sites::{SiteBody, SiteStatus};
@@ -19,7 +19,7 @@ impl Admin {
         let hub = self.serving_hub()?;
         let views = hub.sites().await.map_err(|error| explain(error, ""))?;
         let views = self.ops.store().blocking(|store| {
-            views.into_iter().map(|view| with_edits(store, view)).collect::<Result<Vec<_>, _>>()
+            views.into_iter().map(|view| with_warnings(store, view)).collect::<Result<Vec<_>, _>>()
         });
         let mut views = views.await?;
         views.sort_by_cached_key(SiteView::health);
@@ -71,7 +71,7 @@ impl Admin {
 
     async fn site_view(&self, hub: &Hub, name: &str) -> Result<SiteView, Error> {
         let view = hub.site(name).await.map_err(|error| explain(error, name))?;
-        Ok(self.ops.store().blocking(|store| with_edits(store, view)).await?)
+        Ok(self.ops.store().blocking(|store| with_warnings(store, view)).await?)
     }
 
     async fn set_site(&self, name: &str, change: Option<SiteChange>) -> Result<bool, Error> {
