@@ -223,3 +223,11 @@ fn the_changelog_names_this_version_or_what_is_unreleased() {
     assert!(!names("# Changelog\n"));
     assert!(names(&read("CHANGELOG.md")), "CHANGELOG.md has no section for this version");
 }
+
+#[test]
+fn a_change_of_the_patch_rebuilds_rocksdb() {
+    let hash =
+        Command::new("sha256sum").arg("deploy/release/rocksdb.patch").output().unwrap().stdout;
+    let line = format!("ROCKSDB_COMPILE = \"{}\"", String::from_utf8_lossy(&hash[..16]));
+    assert!(read(".cargo/config.toml").contains(&line), "put this in .cargo/config.toml: {line}");
+}

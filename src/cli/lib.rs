@@ -74,10 +74,15 @@ With -o json, errors are printed to standard error as a JSON object with `code` 
 Exit status: 0 success, 1 request rejected, 2 usage or configuration error, 3 node unreachable.
 Run `kvs COMMAND --help` for details on a command.";
 
+static VERSION: std::sync::LazyLock<String> = std::sync::LazyLock::new(|| {
+    let remark = if kvs_store::rocks::is_patched() { "" } else { " (with an unpatched RocksDB)" };
+    format!("{}{remark}", kvs_server::VERSION)
+});
+
 /// A masterless key-value store. Every node keeps its own copy of the data, serves it locally and
 /// merges changes with its peers
 #[derive(Debug, Parser)]
-#[command(name = "kvs", bin_name = "kvs", version = kvs_server::VERSION)]
+#[command(name = "kvs", bin_name = "kvs", version = VERSION.as_str())]
 #[command(after_help = AFTER_HELP, max_term_width = 100)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 #[command(disable_help_subcommand = true)]

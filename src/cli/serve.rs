@@ -20,6 +20,10 @@ use kvs_runtime::telemetry::{self, LogFormat};
 use kvs_server::node::{self, NodeError};
 use kvs_server::ops::TokenScope;
 
+const UNPATCHED: &str = "this build's RocksDB lacks deploy/release/rocksdb.patch, so a disk error can \
+                         damage the database; for production, use a package, or run `cargo build \
+                         --release` in a clone";
+
 /// How long the database gets to close after a failure or a second signal.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
 /// The same after a failed start, which is no reason to hurry.
@@ -126,6 +130,9 @@ pub(crate) fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     config.auth.anonymous_scopes = args.anonymous_scopes.or(is_closed.then(String::new));
     if config.sync.metered && join.is_none() {
         warnings.push("sync.metered only affects sites; see `kvs site add --help`".to_owned());
+    }
+    if !kvs_store::rocks::is_patched() {
+        warnings.push(UNPATCHED.to_owned());
     }
     require_threads()?;
     let level = std::env::var_os("KVS_LOG").map(|level| level.to_string_lossy().into_owned());

@@ -165,7 +165,9 @@ fn every_command_and_every_flag_has_help() {
         walk(inner, "kvs");
     }
     assert!(command.render_long_help().to_string().contains("Exit status: 0 success"));
-    assert_eq!(command.get_version(), Some(kvs_server::VERSION));
+    let version = command.get_version().unwrap().strip_prefix(kvs_server::VERSION).unwrap();
+    // A library from elsewhere lacks the patch, and any other build of the tests must have it.
+    assert_eq!(version.contains("unpatched"), option_env!("ROCKSDB_LIB_DIR").is_some());
 }
 
 #[test]

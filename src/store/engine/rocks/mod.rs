@@ -37,7 +37,7 @@ use crate::pinned::{Pinned, unpin};
 pub use checkpoint::Checkpoint;
 use kvs_runtime::blocking;
 use kvs_runtime::telemetry::EngineStats;
-pub use open::RocksSettings;
+pub use open::{RocksSettings, is_patched};
 use replace::DatabasePlace;
 use salvage::Salvaged;
 use tail::Tail;
