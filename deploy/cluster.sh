@@ -6,7 +6,8 @@
 #   up, upgrade          make the hosts match the inventory and the keys. Stopped nodes are started.
 #                        Running ones change one at a time, while the other voters have a majority,
 #                        and one that then fails to sync is rolled back. Ends with a check of HTTPS and
-#                        of strong keys, and gives the cluster three voters if it has fewer
+#                        of strong keys, and gives the cluster three voters if it has fewer, or as many
+#                        as it had before a removal
 #   status               show each node; fails unless all are in sync and serve HTTPS and strong keys
 #   remove NODE          hand a node's vote to another, stop it and take it out of the inventory
 #   renew-certs          issue new certificates from the same CA; clients notice nothing

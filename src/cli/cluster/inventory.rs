@@ -62,6 +62,11 @@ impl Node {
         format!("https://{}", with_port(&self.private, 8080))
     }
 
+    /// Where members and sites reach it.
+    pub(crate) fn peer_address(&self) -> String {
+        with_port(&self.address, 7947)
+    }
+
     /// The names and addresses that its certificate needs, if clients also use `shared` ones.
     pub(crate) fn hosts(&self, shared: &[String]) -> Vec<String> {
         [&self.address, &self.private].into_iter().chain(shared).cloned().collect()

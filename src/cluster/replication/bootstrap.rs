@@ -22,6 +22,8 @@ use super::timing::{LONG_PAUSE, PAUSE};
 use kvs_core::model::NodeId;
 use kvs_core::model::member::{Reach, SeedAnswer};
 
+const CHECK_PORTS: &str = "check that the other members are running, and that no firewall blocks the gossip \
+                           and peer ports (UDP 7946 and 7947 by default)";
 const REMEDY: &str = "fix the problem, or set sync.serve_alone = true to serve without their data";
 
 /// The state of another running member.
@@ -155,7 +157,12 @@ impl Bootstrap {
         let is_filling =
             |it: &&Candidate| it.reach == Reach::Reached && !it.syncing && it.error.is_none();
         if !words.is_empty() && !obstacles.iter().any(is_filling) {
-            words.push(REMEDY.to_owned());
+            let is_first_day = absent.is_none() && candidates.iter().all(|it| it.syncing);
+            if is_first_day || obstacles.iter().any(|it| it.reach == Reach::Unreached) {
+                words.push(CHECK_PORTS.to_owned());
+            }
+            // Serving alone would only hide the problem, and could split a new cluster.
+            words.extend((!is_first_day).then(|| REMEDY.to_owned()));
         }
         Advice { ask, ..self.waits_for(now, words.join("; ")) }
     }
@@ -289,7 +296,8 @@ mod tests {
         assert!(Bootstrap::new(began, WAIT, true).look(began + WAIT, &[], &seeds, None).serve);
         let mut rule = Bootstrap::new(began, WAIT, false);
         let empty = [member(true, Reach::Reached, true)];
-        assert!(rule.look(began + 9 * WAIT, &empty, &seeds, None).waits_for.contains("resolved"));
+        let reason = rule.look(began + 9 * WAIT, &empty, &seeds, None).waits_for;
+        assert!(reason.contains("resolved") && reason.ends_with(CHECK_PORTS), "{reason}");
         seeds[0].error = None;
         assert!(
             !rule.look(began + 9 * WAIT, &empty, &seeds, None).serve,
@@ -310,7 +318,7 @@ mod tests {
         let advice = after(WAIT * 100, false, std::slice::from_ref(&silent));
         assert!(!advice.serve && advice.say && advice.ask.is_empty());
         let words = "n1 at 10.0.0.1:7947 is not responding: no answer within 5 s";
-        assert_eq!(advice.waits_for, format!("{words}; {REMEDY}"));
+        assert_eq!(advice.waits_for, format!("{words}; {CHECK_PORTS}; {REMEDY}"));
         assert!(
             after(WAIT, true, std::slice::from_ref(&silent)).serve,
             "sync.serve_alone ends the wait"

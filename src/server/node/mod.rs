@@ -461,16 +461,17 @@ fn describe(
         Some((gossip, peer)) => (config.gossip.advertise.unwrap_or(gossip), peer),
         None => (config.gossip.listen, config.peer.listen),
     };
-    let peer = config.peer.advertise.unwrap_or(peer);
-    let http_ip = if http.ip().is_unspecified() { gossip.ip() } else { http.ip() };
+    let reachable = |at: SocketAddr| {
+        if at.ip().is_unspecified() { SocketAddr::new(gossip.ip(), at.port()) } else { at }
+    };
     Member {
         id: store.identity().node,
         name: config.node.name.clone(),
         joined_at: store.identity().joined_at,
         started_at,
         gossip,
-        peer,
-        http: SocketAddr::new(http_ip, http.port()),
+        peer: config.peer.advertise.unwrap_or(reachable(peer)),
+        http: reachable(http),
         software: crate::VERSION.to_owned(),
     }
 }

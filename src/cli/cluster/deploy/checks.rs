@@ -303,6 +303,40 @@ pub(super) fn no_keys(keys: &Keys) -> String {
     format!("{place} has no keys; point `keys` in the inventory at a copy or, {IF_KEYS_ARE_LOST}")
 }
 
+/// Says what to do if the look at a host has failed for a reason that leaves its node unharmed.
+pub(super) fn login_advice(situation: &Situation, name: &str) -> Option<String> {
+    let why = situation.facts.get(name)?.as_ref().err()?;
+    let (login, ssh) = (&situation.inventory.login, &situation.inventory.node(name)?.ssh);
+    Some(if why.contains("Host key verification failed") {
+        format!(
+            "Run `ssh {login}@{ssh}` once, to check and store its host key. If you have reinstalled \
+             the host, first run `ssh-keygen -R {ssh}`"
+        )
+    } else if why.contains("sudo") {
+        format!(
+            "Let {login} use sudo there without a password, or put `login root` in the inventory"
+        )
+    } else if why.contains("Permission denied") || why.contains("authentication failures") {
+        format!(
+            "Make `ssh {login}@{ssh}` work without a prompt, or correct `login` in the inventory"
+        )
+    } else {
+        return None;
+    })
+}
+
+/// Says what to do about a node that a command cannot use.
+pub(super) fn if_missing(situation: &Situation, keys: &Keys, name: &str) -> String {
+    let is_listed = situation.views().flat_map(|node| &node.members).any(|it| it == name);
+    match login_advice(situation, name) {
+        Some(advice) => advice,
+        None if keys.ledger.knows(name) || keys.has_member(name) || is_listed => if_gone(name),
+        None => {
+            format!("Check that {name} is up and has that address, or take it out of the inventory")
+        }
+    }
+}
+
 /// Says how to remove a member that will not come back.
 pub(super) fn if_gone(name: &str) -> String {
     format!(

@@ -213,7 +213,7 @@ look_at_node() {
     question cluster status
     question quorum quorum
     case ${1:-} in
-        sites) question sites site list ;;
+        sites | install) question sites site list ;;
         access)
             question sites site list
             if manifests >"$work/manifests"; then fact manifests <"$work/manifests"; fi

@@ -8,7 +8,7 @@
 //! as new as ledger B if A lists every credential in B, and has retired every credential that B has
 //! retired.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -44,6 +44,11 @@ pub(crate) enum Credential {
 }
 
 impl Credential {
+    /// Returns the node whose certificate this is.
+    fn node(&self) -> Option<&str> {
+        if let Self::Certificate { node } = self { Some(node) } else { None }
+    }
+
     /// Whether every host has it, and lets others in by it.
     pub(crate) fn is_shared(&self) -> bool {
         matches!(self, Self::Ca { .. } | Self::TokenKey { .. })
@@ -113,6 +118,10 @@ pub(crate) struct Ledger {
     /// The members, each with the name that ssh has used for it.
     pub hosts: BTreeMap<String, String>,
     pub entries: BTreeMap<String, Entry>,
+    /// How many voters there were before a removal, until there are as many again. Only a number
+    /// above three is noted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub voters: Option<usize>,
 }
 
 impl Ledger {
@@ -182,6 +191,23 @@ impl Ledger {
     /// Whether this line of an inventory may lead to a stolen host.
     pub(crate) fn suspects(&self, node: &Node) -> bool {
         self.was_stolen(&node.name) && self.hosts.get(&node.name) != Some(&node.ssh)
+    }
+
+    /// Returns the former members whose certificates are from a CA that is still trusted. A new
+    /// member may have the same name.
+    pub(crate) fn removed_but_trusted(&self) -> BTreeSet<&str> {
+        let cas = self.in_force().filter(|(_, it)| matches!(it.credential, Credential::Ca { .. }));
+        let since = cas.map(|(_, it)| it.added).min().unwrap_or(u64::MAX);
+        let certificates =
+            || self.entries.values().filter_map(|it| Some((it.credential.node()?, it)));
+        // A renewal adds a certificate in the revision that retires the old one.
+        let was_removed = |(name, old): &(&str, &Entry)| {
+            let is_successor =
+                |(node, it): (&str, &Entry)| node == *name && Some(it.added) == old.retired;
+            old.added >= since && old.retired.is_some() && !certificates().any(is_successor)
+        };
+        let names = certificates().filter(was_removed).map(|(name, _)| name);
+        names.filter(|name| !self.was_stolen(name)).collect()
     }
 
     /// Whether it has retired a CA or a token key that the `earlier` ledger has not.

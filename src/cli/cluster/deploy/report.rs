@@ -32,7 +32,11 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
             other => {
                 let why = other.and_then(|it| it.as_ref().err()).map_or("", String::as_str);
                 steps.push(row([name, address, "unreached", "-", "-", "-", why]));
-                steps.push(Step::Say(format!("{:<12} {}", "", checks::if_gone(name))));
+                steps.push(Step::Say(format!(
+                    "{:<12} {}",
+                    "",
+                    checks::if_missing(situation, keys, name)
+                )));
                 troubled.push(name.as_str());
                 continue;
             }
@@ -77,7 +81,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         notes.extend(facts.node.iter().flat_map(|node| node.warnings.clone()));
         steps.extend(notes.iter().map(|note| Step::Say(format!("{:<12} {note}", ""))));
     }
-    steps.extend(unfinished(keys).into_iter().chain(odd_voters(situation)).map(Step::Warn));
+    steps.extend(unfinished(keys).into_iter().chain(odd_voters(situation, keys)).map(Step::Warn));
     let unlisted = checks::unlisted(situation, keys);
     for name in &unlisted {
         steps.push(row([name, "-", "-", "-", "-", "-", "a member, but not in the inventory"]));
@@ -101,7 +105,7 @@ pub(super) fn unfinished(keys: &Keys) -> Option<String> {
 }
 
 /// Names the voters that are not in the inventory, and says if there could be more.
-fn odd_voters(situation: &Situation) -> Vec<String> {
+fn odd_voters(situation: &Situation, keys: &Keys) -> Vec<String> {
     let known = situation.facts.values().flatten().filter_map(|facts| facts.quorum.known());
     let Some(status) = known.max_by_key(|it| (it.generation, it.epoch)) else { return vec![] };
     let inventory = &situation.inventory;
@@ -111,6 +115,12 @@ fn odd_voters(situation: &Situation) -> Vec<String> {
         gone.map(|it| format!("{it} is still a voter; run: deploy/cluster.sh up")).collect();
     if inventory.nodes.len() >= 3 && status.voters.len() < 3 {
         lines.push("strong keys stop if one voter fails; run: deploy/cluster.sh up".to_owned());
+    } else if let Some(wanted) = keys.ledger.voters
+        && (status.voters.len() + 1..=inventory.nodes.len()).contains(&wanted)
+    {
+        lines.push(format!(
+            "there are fewer voters than the earlier {wanted}; run: deploy/cluster.sh up"
+        ));
     }
     lines
 }

@@ -65,7 +65,7 @@ impl Script<'_> {
             Step::Drop(node) => self.tell("here", &format!("take {node} out of the inventory")),
             Step::Together(calls) => calls.iter().for_each(|it| self.tell(&it.node, &it.text)),
             Step::Then(Command::Conclude) => {
-                self.tell("all", "check HTTPS and strong keys, and add any missing voters");
+                self.tell("all", "check HTTPS and strong keys");
             }
             Step::Then(Command::SwitchCa) => {
                 self.tell("all", "switch to the new CA, if every site has learned it");

@@ -103,7 +103,7 @@ pub(super) enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Question {
     Nothing,
-    /// Whether a node can be installed, and which binary there is.
+    /// Whether a node can be installed, which binary there is, and the sites.
     Requirements,
     Sites,
     /// The sites and the applied prefixes.

@@ -340,10 +340,11 @@ def test_the_inventory_can_allow_tokens_of_a_year(world):
     assert [host.answers(token) for host in hosts] == [200, 200]
 
 
-def add_absent_site(world, hub):
+def add_absent_site(world, hub, hubs="--hub {}"):
     """Returns a site that has synced once, and is now stopped."""
     site = world.boot()
-    join = hub.kvs("site", "add", "shop", "--write", "shop", "--hub", hub.address).succeeded()
+    hubs = hubs.format(hub.address).split()
+    join = hub.kvs("site", "add", "shop", "--write", "shop", *hubs).succeeded()
     site.etc.mkdir()
     (site.etc / "environment").write_text(f"KVS_JOIN={max(join.split(), key=len)}\n")
     shutil.copy(DEPLOY / "systemd/kvs.service", site.home / "etc/systemd/system")
@@ -393,6 +394,33 @@ def test_an_absent_site_stays_out_if_the_old_ca_is_not_trusted(world, theft):
     hub.put("shop/down", "new")
     assert not return_of(site)
     assert hub.get("shop/up") == "before"
+
+
+def test_an_absent_site_returns_after_a_move_that_follows_the_advice(world):
+    (hub,) = world.install(1)
+    site = add_absent_site(world, hub, "")
+    hub.run("ip address add 10.0.0.101/24 dev eth0").succeeded()
+    moved = f"node {hub} 10.0.0.101 {hub.address}"
+    world.write_inventory([], moved)
+    advice = re.search(r"sites have no hub.*shop.*(set peer\.listen \S+)", world.must("--dry-run up"))
+    world.write_inventory([], moved, advice[1])
+    world.must("up")
+    hub.run("kvs put shop/down new").succeeded()
+    assert return_of(site)
+    # The site has now learned the new address.
+    world.write_inventory([], moved)
+    world.must("up")
+    hub.run("kvs put shop/last new").succeeded()
+    eventually("the site follows the move", lambda: site.run("kvs get shop/last").status == 0)
+
+
+def test_a_first_up_with_closed_ports_names_them(world):
+    hosts = [world.boot() for _ in range(2)]
+    hosts[0].run(f"ip route add blackhole {hosts[1].address}").succeeded()
+    world.write_inventory(hosts)
+    ended = world.cluster("up", converge=BRIEFLY)
+    ended.failed("firewall", "7946")
+    assert "serve_alone" not in ended.output
 
 
 def test_the_first_requests_work_as_printed(world):

@@ -70,18 +70,27 @@ impl Planner<'_> {
         all
     }
 
-    /// Makes a revocation fail at its end, if there are members that it has not reached.
+    /// Makes a revocation fail at its end, if there are members that it has not reached. Also names
+    /// the former members that could return.
     pub(super) fn name_missed_members(&mut self) {
         if !self.is_revoking {
             return;
         }
         for name in self.unconfirmed_members() {
-            self.warn(format!("{name} has not confirmed the change. {}", checks::if_gone(&name)));
+            self.warn(format!("{name} has not confirmed the change. {}", self.if_missing(&name)));
             self.steps.push(Step::Miss(name));
         }
         for name in checks::unlisted(self.situation, &self.keys) {
             self.warn(checks::not_in_inventory(&name));
             self.steps.push(Step::Miss(name));
+        }
+        let removed = Vec::from_iter(self.keys.ledger.removed_but_trusted()).join(", ");
+        if !removed.is_empty() {
+            self.warn(format!(
+                "these removed hosts may still have valid certificates: {removed}. If one is \
+                 switched on, it rejoins, and the old credentials work there. To lock them out, \
+                 run: deploy/cluster.sh rotate-certs"
+            ));
         }
     }
 
@@ -160,14 +169,14 @@ impl Planner<'_> {
             Some(name) if !self.is_revoking => Err(refused(format!(
                 "a new CA would cut off {name}; bring it back first, or use renew-certs if you only \
                  need new certificates. {}",
-                checks::if_gone(name)
+                self.if_missing(name)
             ))),
             _ => Ok(()),
         }
     }
 
     /// Names the sites that have not been connected since `time`.
-    fn sites_away_since(&self, time: &str) -> String {
+    pub(super) fn sites_away_since(&self, time: &str) -> String {
         let Some(sites) = self.hosts.iter().find_map(|host| host.facts.sites.as_ref()) else {
             return "(unknown, because no node lists them)".to_owned();
         };

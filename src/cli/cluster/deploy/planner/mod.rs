@@ -237,7 +237,7 @@ impl<'a> Planner<'a> {
                     }
                     "is not installed; run: deploy/cluster.sh up".to_owned()
                 }
-                Some(Err(why)) => format!("cannot be reached through {}: {why}", node.ssh),
+                Some(Err(why)) => self.unreached(node, why),
                 None => "has failed an earlier step".to_owned(),
             };
             self.skip(name, &why);
@@ -247,8 +247,12 @@ impl<'a> Planner<'a> {
             return Err(refused("see above"));
         }
         if self.hosts.is_empty() {
+            let has_no_login = |name: &&str| checks::login_advice(self.situation, name).is_some();
             let advice = match checks::unlisted(self.situation, &self.keys).first() {
                 Some(name) => checks::not_in_inventory(name),
+                None if self.keys.cluster().is_none() || self.absent.iter().any(has_no_login) => {
+                    "once ssh works, run this command again".to_owned()
+                }
                 None => "if all these hosts are gone for good, see \"All data is lost\" in \
                          deploy/docs/RUNBOOKS.md"
                     .to_owned(),
@@ -259,6 +263,18 @@ impl<'a> Planner<'a> {
             self.overrule()?;
         }
         self.check_inventory()
+    }
+
+    fn unreached(&self, node: &Node, why: &str) -> String {
+        let why = format!("cannot be reached through {}: {why}", node.ssh);
+        match checks::login_advice(self.situation, &node.name) {
+            Some(advice) => format!("{}. {advice}", why.trim_end_matches('.')),
+            None => why,
+        }
+    }
+
+    fn if_missing(&self, name: &str) -> String {
+        checks::if_missing(self.situation, &self.keys, name)
     }
 
     fn skip(&mut self, name: &'a str, why: &str) {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use similar::{ChangeTag, TextDiff};
 
 use super::Planner;
-use crate::cluster::deploy::checks::{self, Host};
+use crate::cluster::deploy::checks::Host;
 use crate::cluster::deploy::facts::{Facts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, Question, Step};
 use crate::cluster::deploy::{Command, Files, Situation, refused, report};
@@ -66,12 +66,26 @@ impl Host<'_> {
         Call { changes: settings.collect(), program: self.missing_program(situation), ..call }
     }
 
+    /// Returns the address at which sites have reached it so far, if the inventory changes that.
+    fn abandoned_address(&self) -> Option<String> {
+        // `advertise` comes after `listen`, if there is one.
+        let old = self.files().get("kvs.toml")?.rsplit('"').find(|it| it.ends_with(":7947"))?;
+        (old != self.node.peer_address()).then(|| old.to_owned())
+    }
+
     fn is_ready(&self) -> bool {
         self.facts.node.as_ref().is_some_and(|node| node.is_ready)
     }
 
     fn quorum(&self) -> Option<&QuorumStatus> {
         self.facts.quorum.known()
+    }
+
+    fn knows_no_quorum(&self) -> bool {
+        match &self.facts.quorum {
+            Quorum::Known(status) => (status.generation, status.epoch) == (1, 0),
+            known => matches!(known, Quorum::Missing),
+        }
     }
 
     /// Returns the state of the voter `name`, as this host's node sees it.
@@ -99,7 +113,7 @@ impl<'a> Planner<'a> {
         match self.absent.iter().find(|name| is_needed(name)) {
             Some(name) => Err(refused(format!(
                 "{name} has to be installed, but cannot be reached. {}",
-                checks::if_gone(name)
+                self.if_missing(name)
             ))),
             None => Ok(()),
         }
@@ -108,6 +122,13 @@ impl<'a> Planner<'a> {
     pub(super) fn up(&mut self) -> Result {
         self.require_hosts(|name| !self.keys.has_member(name))?;
         self.show_changes();
+        self.warn_of_move();
+        // A removal may have found no node running, or the operator has used --force.
+        let mut voters = self.newest_quorum().into_iter().flat_map(|(_, it)| &it.voters);
+        let has_lost_voter = voters.any(|it| !self.keys.has_member(&it.name));
+        if has_lost_voter {
+            self.remember_voters();
+        }
         // Deleting a token key and running `up` is a revocation too.
         self.is_revoking = self.has_revoked();
         self.install_keys()?;
@@ -127,6 +148,25 @@ impl<'a> Planner<'a> {
                 .map(|it| format!("binary: {} replaces {}", it.display(), host.facts.version));
             let detail = |text| Step::Detail { node: host.node.name.clone(), text };
             self.steps.extend(lines.chain(program).map(detail));
+        }
+    }
+
+    /// A site learns a new address only from a hub that it can reach.
+    fn warn_of_move(&mut self) {
+        let old: Vec<_> = self.hosts.iter().filter_map(Host::abandoned_address).collect();
+        let mut away = self.sites_away_since(&self.clock.now().rfc3339());
+        // While the only hub moves, all sites are away.
+        if let [Host { facts: Facts { sites: Some(sites), .. }, .. }] = self.hosts.as_slice() {
+            away = sites.iter().map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ");
+        }
+        if !old.is_empty() && !away.is_empty() {
+            let any = if old.iter().any(|it| it.starts_with('[')) { "[::]" } else { "0.0.0.0" };
+            self.warn(format!(
+                "these sites have no hub from which to learn the new addresses: {away}. To let them \
+                 return at {}, keep the old addresses on the hosts, and add this line to the \
+                 inventory until each site has been connected: set peer.listen {any}:7947",
+                old.join(", ")
+            ));
         }
     }
 
@@ -177,9 +217,19 @@ impl<'a> Planner<'a> {
         due.sort_by_key(|host| (!host.facts.is_unproven, host.is_ready()));
         // No voter can restart until the successor of a dead one has its vote.
         let new = self.names(|host| !host.facts.has_data);
-        if !due.is_empty()
-            && let Ok(Some(handover)) = self.handover(|it| it.is_ready() || !it.facts.has_data)
-        {
+        let early = self.handover(|it| it.is_ready() || !it.facts.has_data).ok().flatten();
+        let early = early.filter(|_| !due.is_empty());
+        // A dry run ends before `conclude`, which changes the voters.
+        let is_new = |it: &Host<'_>| !it.facts.has_data || it.knows_no_quorum();
+        let expected = match self.handover(|_| true) {
+            _ if self.hosts.iter().all(is_new) => Some(format!("will then {}", self.founding().1)),
+            Ok(Some(late)) if early.as_ref().is_none_or(|it| it.action != late.action) => {
+                Some(format!("will then {}", late.text))
+            }
+            Ok(_) => None,
+            Err(_) => Some("may then change the voters, depending on which nodes run".to_owned()),
+        };
+        if let Some(handover) = early {
             self.together(new.iter().map(|it| Call::new(it, Action::Sync(vec![]), "")).collect());
             self.together(vec![handover]);
         }
@@ -193,7 +243,17 @@ impl<'a> Planner<'a> {
         let all = self.names(|_| true);
         let sync = |name: &String| Call::new(name, Action::Sync(all.clone()), "wait until in sync");
         self.together(all.iter().map(sync).collect());
+        self.steps.extend(expected.map(|text| Step::Detail { node: "all".into(), text }));
         self.look_again(&Question::Nothing, Command::Conclude);
+    }
+
+    /// Returns the action that begins the quorum, and its description.
+    fn founding(&self) -> (Action, String) {
+        // Two voters would survive no failure, and would stop working twice as often as one.
+        let mut voters = self.names(|_| true);
+        voters.truncate(if voters.len() < 3 { 1 } else { 3 });
+        let text = format!("begin the quorum with the voters {}", voters.join(", "));
+        (Action::BeginQuorum(voters), text)
     }
 
     /// A running node that does not answer cannot say whether the majority needs it. It is restarted
@@ -219,11 +279,7 @@ impl<'a> Planner<'a> {
             self.forget(member, DOWN_SECONDS);
         }
         // A node that has been emptied must not begin a second quorum, so all have to know of none.
-        let knows_none = |host: &Host<'_>| match &host.facts.quorum {
-            Quorum::Known(status) => (status.generation, status.epoch) == (1, 0),
-            known => matches!(known, Quorum::Missing),
-        };
-        if self.hosts.iter().all(knows_none) {
+        if self.hosts.iter().all(Host::knows_no_quorum) {
             if !self.absent.is_empty() {
                 let absent = self.absent.join(", ");
                 self.fail(format!(
@@ -231,14 +287,15 @@ impl<'a> Planner<'a> {
                 ));
                 return Ok(());
             }
-            // Two voters would survive no failure, and would stop working twice as often as one.
-            let mut voters = self.names(|_| true);
-            voters.truncate(if voters.len() < 3 { 1 } else { 3 });
-            let text = format!("begin the quorum with the voters {}", voters.join(", "));
-            self.ask(&asked, Action::BeginQuorum(voters), &text);
+            let (action, text) = self.founding();
+            self.ask(&asked, action, &text);
         }
         self.ask(&asked, Action::StrongRead, "");
-        self.hand_over_or_warn();
+        let voters = self.hand_over_or_warn();
+        // From now on, the operator may choose fewer voters by hand.
+        if self.keys.ledger.voters.take_if(|wanted| voters >= Some(*wanted)).is_some() {
+            self.save("")?;
+        }
         let all = self.names(|_| true);
         self.together(all.iter().map(|name| Call::new(name, Action::CheckHttps, "")).collect());
         self.steps.extend(report::unfinished(&self.keys).map(Step::Warn));
@@ -255,12 +312,24 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the call that replaces the voters that were removed, and adds voters up to three.
+    /// Returns the latest account of the quorum among the hosts that stay.
+    fn newest_quorum(&self) -> Option<(&Host<'a>, &QuorumStatus)> {
+        let others = self.hosts.iter().filter(|host| !self.order.removes(&host.node.name));
+        let known = others.filter_map(|host| Some((host, host.quorum()?)));
+        known.max_by_key(|(_, it)| (it.generation, it.epoch, it.voting()))
+    }
+
+    /// Notes the number of voters, which a removal may lower until there is a replacement.
+    fn remember_voters(&mut self) {
+        let voters = self.newest_quorum().map(|(_, it)| it.voters.len()).filter(|it| *it > 3);
+        self.keys.ledger.voters = self.keys.ledger.voters.max(voters);
+    }
+
+    /// Returns the call that replaces the voters that were removed, and adds voters up to three, or
+    /// up to their number before a removal.
     fn handover(&self, can_vote: impl Fn(&Host<'a>) -> bool) -> Result<Option<Call>, String> {
         let others = || self.hosts.iter().filter(|host| !self.order.removes(&host.node.name));
-        let known = others().filter_map(|host| Some((host, host.quorum()?)));
-        let newest = known.max_by_key(|(_, it)| (it.generation, it.epoch, it.voting()));
-        let Some((asked, status)) = newest else {
+        let Some((asked, status)) = self.newest_quorum() else {
             let has_none = |host: &Host<'_>| matches!(host.facts.quorum, Quorum::Missing);
             let is_certain = self.absent.is_empty() && self.hosts.iter().all(has_none);
             return if is_certain {
@@ -272,11 +341,14 @@ impl<'a> Planner<'a> {
         let voters: Vec<_> = status.voters.iter().map(|voter| voter.name.clone()).collect();
         let stays = |name: &&String| self.keys.has_member(name) && !self.order.removes(name);
         let mut next: Vec<_> = voters.iter().filter(stays).cloned().collect();
-        let (all_stay, wanted) = (next == voters, voters.len().max(3));
+        let all_stay = next == voters;
+        let wanted = voters.len().max(self.keys.ledger.voters.unwrap_or(3));
         let spares = others().filter(|host| can_vote(host) && !voters.contains(&host.node.name));
         next.extend(spares.map(|host| host.node.name.clone()));
         next.truncate(wanted);
-        if all_stay && (next == voters || next.len() < wanted) {
+        // An even number survives no more failures than one less.
+        let useful = if next.len() < wanted { next.len().saturating_sub(1) | 1 } else { wanted };
+        if all_stay && useful <= voters.len() {
             return Ok(None);
         }
         let is_idle = |name: &String| {
@@ -288,9 +360,8 @@ impl<'a> Planner<'a> {
             return Err(format!("{}, which would take the vote, is not ready", node.name));
         }
         if next.len() < wanted {
-            // An even number survives no more failures than one less.
             next.sort_by_key(|voter| *voter != asked.node.name);
-            next.truncate(next.len().saturating_sub(1) | 1);
+            next.truncate(useful);
         }
         let is_down = |name: &&String| {
             asked.vote_of(name) == Some(VoterState::Absent)
@@ -308,13 +379,21 @@ impl<'a> Planner<'a> {
         Ok(Some(Call::new(&asked.node.name, Action::SetVoters(next), text)))
     }
 
-    fn hand_over_or_warn(&mut self) {
+    /// Returns how many voters there will be, if that is known.
+    fn hand_over_or_warn(&mut self) -> Option<usize> {
         match self.handover(Host::is_ready) {
-            Ok(handover) => self.together(Vec::from_iter(handover)),
+            Ok(None) => self.newest_quorum().map(|(_, it)| it.voters.len()),
+            Ok(Some(call)) => {
+                let Action::SetVoters(voters) = &call.action else { return None };
+                let voters = voters.len();
+                self.together(vec![call]);
+                Some(voters)
+            }
             Err(why) => {
                 self.warn(format!(
                     "the voters stay as they are until the next `up`, because {why}"
                 ));
+                None
             }
         }
     }
@@ -342,22 +421,24 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         let Some(host) = self.hosts.iter().find(|host| host.node.name == name) else {
-            return Err(refused(format!("{name} cannot leave. {}", checks::if_gone(name))));
+            return Err(refused(format!("{name} cannot leave. {}", self.if_missing(name))));
         };
         if !host.answers() && !host.facts.has_left {
             return Err(refused(format!(
                 "{name} is not running, so it cannot hand over its writes; first run: \
                  deploy/cluster.sh up. {}",
-                checks::if_gone(name)
+                self.if_missing(name)
             )));
         }
         let handover = self.handover(Host::is_ready).map_err(|why| {
             let mut advice = vec!["first run: deploy/cluster.sh up".to_owned()];
-            let bring_back = |name: &&str| format!("That needs {name}. {}", checks::if_gone(name));
+            let bring_back = |name: &&str| format!("That needs {name}. {}", self.if_missing(name));
             advice.extend(self.absent.iter().map(bring_back));
             refused(format!("the voters cannot change, because {why}; {}", advice.join(". ")))
         })?;
         self.claim();
+        self.remember_voters();
+        self.save("")?;
         self.together(Vec::from_iter(handover));
         let leave = Call::new(name, Action::Leave, "leave the cluster and disable the service");
         self.change(|host, _| (host.node.name == name).then(|| leave.clone()));
@@ -381,6 +462,7 @@ impl<'a> Planner<'a> {
         if !self.is_known(name) {
             return Err(self.no_such_node(name));
         }
+        self.remember_voters();
         if self.order.declares_theft() {
             self.warn_of_theft();
             if !self.keys.stolen().contains(&name) {
@@ -424,7 +506,7 @@ impl<'a> Planner<'a> {
         for node in self.nodes() {
             match self.situation.facts.get(&node.name) {
                 Some(Ok(facts)) => hosts.push(Host::new(node, facts, &self.keys)),
-                Some(Err(why)) => self.skip(&node.name, &format!("cannot be reached: {why}")),
+                Some(Err(why)) => self.skip(&node.name, &self.unreached(node, why)),
                 None => {}
             }
         }

@@ -29,7 +29,13 @@ pub(super) fn follow(world: &mut World, operator: usize, command: &str, said: &s
             }
             Ok(_) => drop(reader.todo.pop()),
             // Only a backup helps now, and the model has none.
-            Err(said) if said.contains("\"All data is lost\"") && reader.has_no_member() => return,
+            Err(said)
+                if said.contains("no member can be used")
+                    && !said.contains("lacks the member")
+                    && reader.has_no_member() =>
+            {
+                return;
+            }
             Err(said) => assert!(reader.obey(&said), "no way on:\n{}", story.join("\n")),
         }
         let Some(line) = reader.next_line() else { break };
@@ -99,6 +105,9 @@ impl Reader<'_> {
         dead.retain(|it| {
             self.world.machines[it].is_dead && !self.todo.contains(&format!("remove {it} --dead"))
         });
+        let mut unborn =
+            self.named(said, "Check that @ is up and has that address, or take it out");
+        unborn.retain(|it| self.world.machines[it].is_dead);
         let unlisted = self.named(said, "lacks the member @; add its line");
         let mut overwrite = self.named(said, "add --overwrite @");
         overwrite.retain(|name| !self.overwrite.contains(name));
@@ -121,6 +130,8 @@ impl Reader<'_> {
             self.overwrite.extend(overwrite);
         } else if let Some(name) = dead.first() {
             self.todo.push(format!("remove {name} --dead"));
+        } else if !unborn.is_empty() {
+            self.nodes().retain(|name| !unborn.contains(name));
         } else if !unlisted.is_empty() {
             self.nodes().extend(unlisted);
         } else if has(&["do not work. See \"Strong keys have no majority\""]) {

@@ -592,3 +592,81 @@ fn a_member_that_returns_gets_a_revocation_although_another_is_still_broken() {
         assert!(!world.machines["n2"].trusted().contains(&leaked), "{command}");
     }
 }
+
+#[test]
+fn a_login_that_fails_names_its_cause_and_no_destructive_command() {
+    for (refusal, advice) in [
+        ("Host key verification failed.", "store its host key"),
+        ("sudo: a password is required", "use sudo there without a password"),
+        ("root@n1: Permission denied (publickey).", "work without a prompt"),
+        ("ssh: connect to host n1 port 22: Connection timed out", "Connection timed out"),
+    ] {
+        let installed = World::new(1);
+        let mut bare = installed.clone();
+        bare.machines.values_mut().for_each(|it| *it = Machine::default());
+        bare.operators[0].keys.clear();
+        let mut cases = vec![(&bare, "up"), (&bare, "status")];
+        if !refusal.contains("timed out") {
+            let commands = ["status", "rotate-certs", "rotate-token-key", "remove n1"];
+            cases.extend(commands.map(|command| (&installed, command)));
+        }
+        for (world, command) in cases {
+            for hosts in [1, 4] {
+                let mut world = world.clone();
+                for name in &NAMES[..hosts] {
+                    world.machine(name).refusal = Some(refusal);
+                }
+                let said = world.run(0, command).unwrap_err();
+                assert!(said.contains(advice), "{command}: {said}");
+                assert!(!said.contains("--dead") && !said.contains("is lost"), "{command}: {said}");
+            }
+        }
+    }
+}
+
+#[test]
+fn five_voters_are_five_again_once_a_removed_one_has_been_replaced() {
+    for command in ["remove n5 --dead", "remove n5", "remove n5 --stolen", "up --force"] {
+        let mut world = World::new(1);
+        world.operators[0].inventory.nodes.push("n5".to_owned());
+        world.must(0, "up");
+        world.voters = NAMES.map(str::to_owned).into();
+        if command == "up --force" {
+            world.operators[0].inventory.nodes.pop();
+        }
+        if command.ends_with("--dead") || command == "up --force" {
+            world.machine("n5").die();
+        }
+        world.must(0, command);
+        world.machine("n5").die();
+        world.must(0, "up");
+        assert_eq!(world.voters.len(), 3);
+        world.operators[0].inventory.nodes.push("n6".to_owned());
+        let said = world.must(0, "up");
+        assert_eq!(world.voters.len(), 5, "{command}");
+        // A dry run shows only the first plan.
+        assert!(said.contains("will then change the voters from"), "{said}");
+        world.voters.truncate(3);
+        world.must(0, "up");
+        assert_eq!(world.voters.len(), 3, "an operator may choose fewer");
+    }
+}
+
+#[test]
+fn a_revocation_names_the_removed_hosts_that_could_return() {
+    let mut world = World::new(1);
+    world.machine("n3").die();
+    world.must(0, "remove n3 --dead");
+    world.must(0, "remove n4");
+    *world.machine("n3") = Machine::default();
+    world.operators[0].inventory.nodes.push("n3".to_owned());
+    world.must(0, "up");
+    world.must(0, "renew-certs");
+    for command in ["rotate-token-key", "rotate-gossip-key"] {
+        let said = world.must(0, command);
+        assert!(said.contains("certificates: n3, n4.") && said.contains("rotate-certs"), "{said}");
+    }
+    for command in ["rotate-certs", "rotate-token-key"] {
+        assert!(!world.must(0, command).contains("removed hosts"));
+    }
+}

@@ -32,6 +32,8 @@ pub(super) struct Machine {
     /// Whether it stays off for good.
     pub is_dead: bool,
     pub is_read_only: bool,
+    /// What ssh or sudo says, if it refuses.
+    pub refusal: Option<&'static str>,
     /// What it has once trusted, and a command or its root has taken away.
     dropped: BTreeSet<String>,
     dropped_by_hand: BTreeSet<String>,
@@ -336,8 +338,9 @@ impl World {
     fn look(&self, run: &mut Run, name: &str, has_failed: bool) {
         let machine = &self.machines[name];
         run.seen.remove(name);
-        if has_failed || machine.is_off || run.skipped.contains(name) {
-            run.facts.insert(name.to_owned(), Err("no route to host".to_owned()));
+        if has_failed || machine.is_off || machine.refusal.is_some() || run.skipped.contains(name) {
+            let why = machine.refusal.unwrap_or("no route to host");
+            run.facts.insert(name.to_owned(), Err(why.to_owned()));
             return;
         }
         let mut facts = machine.facts.clone();
