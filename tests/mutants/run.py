@@ -85,14 +85,18 @@ def select(selection):
 
 
 def find_catcher(bug, tests):
-    """Returns the first test that fails with the bug, after checking that it passes without."""
+    """Returns the first test that fails with the bug, and a simulation's seed if it has one.
+
+    The test has to pass without the bug.
+    """
     for test in tests:
         command = test.suite, "--include-ignored", "--exact", test.name
-        if run(*command, bug=bug).returncode:
+        if (failed := run(*command, bug=bug)).returncode:
             if (control := run(*command)).returncode:
                 sys.exit(f"{control.stdout}`{test.name}` fails even without a bug")
-            return test
-    return None
+            seed = re.search(r"these seeds violate a promise: \[(\d+)", failed.stdout)
+            return test, seed and seed[1]
+    return None, None
 
 
 def main():
@@ -115,11 +119,12 @@ def main():
         ignore = shutil.ignore_patterns(".git", "target")
         shutil.copytree(ROOT, copy, ignore=ignore, dirs_exist_ok=True)
         os.chdir(copy)
-        os.environ.update(CARGO_MANIFEST_DIR=copy, KVS_SIM_FIRST="0", RUST_BACKTRACE="0")
+        os.environ.update(CARGO_MANIFEST_DIR=copy, RUST_BACKTRACE="0")
         # Property tests play the same cases as in CI, and need not shrink a failure.
         os.environ.update(PROPTEST_RNG_SEED="1", PROPTEST_MAX_SHRINK_ITERS="0")
-        # A time limit would make each simulation run for that long.
-        os.environ.pop("KVS_SIM_MINUTES", None)
+        # So do the simulations.
+        for variable in ["KVS_SIM_FIRST", "KVS_SIM_MINUTES"]:
+            os.environ.pop(variable, None)
         switch = Path(copy, SWITCH_FILE)
         for lib in Path().glob("src/*/lib.rs"):
             sources[lib] = "#![allow(warnings)]\n" + sources[lib] + SWITCH % json.dumps(str(switch))
@@ -128,10 +133,12 @@ def main():
         selections = {name: select(bug["tests"]) for name, bug in bugs.items()}
         catchers = []
         for name, tests in selections.items():
-            if test := find_catcher(name, tests):
+            test, seed = find_catcher(name, tests)
+            if test:
                 catchers.append(test)
                 where = " (only in CI)" if test.is_ignored else ""
-                print(f"{name}: caught by {test.name}{where}", flush=True)
+                how = f" with seed {seed}" if seed else ""
+                print(f"{name}: caught by {test.name}{how}{where}", flush=True)
             else:
                 print(f"{name}: SURVIVED", flush=True)
     quickly = sum(not test.is_ignored for test in catchers)

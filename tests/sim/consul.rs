@@ -213,13 +213,13 @@ fn play(seed: u64) -> (Counts, String) {
 #[test]
 #[ignore = "slow"]
 fn a_few_fresh_seeds_keep_the_promises() {
-    many::play_seeds(2, play);
+    many::play_seeds(0..2, play);
 }
 
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
-    let outcomes = many::play_seeds(SEEDS, |seed| play(seed).0);
+    let outcomes = many::play_seeds(2..SEEDS, |seed| play(seed).0);
     let mut counts = Counts::new();
     for (kind, count) in outcomes.iter().flatten() {
         *counts.entry(kind).or_default() += count;

@@ -67,13 +67,13 @@ fn the_same_seed_gives_the_same_trace() {
 
 #[test]
 fn a_few_fresh_seeds_violate_no_promise() {
-    many::play_seeds(3, |seed| run(Plan::draw(seed)));
+    many::play_seeds(0..3, |seed| run(Plan::draw(seed)));
 }
 
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_violate_no_promise() {
-    many::summarize(&many::play_seeds(SEEDS, |seed| run(Plan::draw(seed))));
+    many::summarize(&many::play_seeds(3..SEEDS, |seed| run(Plan::draw(seed))));
 }
 
 #[test]

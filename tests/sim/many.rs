@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -16,17 +17,17 @@ const SEEDS_ENOUGH: usize = 50;
 /// How often a long run reports its progress.
 const TELL_EVERY: u64 = 500;
 
-/// Plays consecutive seeds and returns their outcomes. The environment may change their number.
+/// Plays consecutive seeds and returns their outcomes. The environment may choose other `seeds`.
 ///
 /// # Panics
 /// If a run finds a violation.
-pub fn play_seeds<T: Send>(seeds: u64, play: fn(u64) -> T) -> Vec<T> {
-    let first = number("KVS_SIM_FIRST").unwrap_or_default();
+pub fn play_seeds<T: Send>(seeds: Range<u64>, play: fn(u64) -> T) -> Vec<T> {
+    let first = number("KVS_SIM_FIRST").unwrap_or(seeds.start);
     let (next, began) = (AtomicU64::new(first), Instant::now());
     let (outcomes, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
     let is_over = |played| match number("KVS_SIM_MINUTES") {
         Some(minutes) => began.elapsed() >= Duration::from_secs(minutes * 60),
-        None => played >= number("KVS_SIM_SEEDS").unwrap_or(seeds),
+        None => played >= number("KVS_SIM_SEEDS").unwrap_or(seeds.end - seeds.start),
     };
     let failures_max = number("KVS_SIM_FAILURES").unwrap_or(1);
     let has_failed = || failed.lock().expect("not poisoned").len() as u64 >= failures_max;

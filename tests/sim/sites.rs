@@ -97,14 +97,14 @@ fn play(seed: u64) -> (Counts, String) {
 
 #[test]
 fn a_few_fresh_seeds_keep_the_promises() {
-    many::play_seeds(6, play);
+    many::play_seeds(0..6, play);
 }
 
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
     let mut counts = Counts::new();
-    let outcomes = many::play_seeds(40, |seed| {
+    let outcomes = many::play_seeds(6..40, |seed| {
         if seed % 4 == 0 {
             health::play(seed);
             lifetimes::play(seed);
@@ -128,7 +128,7 @@ fn fresh_seeds_keep_the_promises() {
         && has("moments at the cap", seeds)
         && has("restamps", seeds / 20)
         && has("replaced disks", seeds / 10);
-    assert!(seeds < 40 || is_enough, "too little happened to prove anything");
+    assert!(seeds < 34 || is_enough, "too little happened to prove anything");
 }
 
 #[test]

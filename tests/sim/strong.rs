@@ -386,14 +386,14 @@ impl Run {
 
 #[test]
 fn a_few_fresh_seeds_are_linearizable() {
-    many::play_seeds(6, play);
+    many::play_seeds(0..6, play);
 }
 
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_are_linearizable() {
     let mut counts = Counts::new();
-    let outcomes = many::play_seeds(40, |seed| {
+    let outcomes = many::play_seeds(6..40, |seed| {
         if seed % 4 == 0 {
             lists::play(seed);
         }
@@ -414,7 +414,7 @@ fn fresh_seeds_are_linearizable() {
         && has("recoveries", seeds / 20)
         && has("writes in doubt", seeds / 10)
         && has("changes of voters", seeds / 10);
-    assert!(seeds < 40 || is_enough, "too little happened to prove anything");
+    assert!(seeds < 34 || is_enough, "too little happened to prove anything");
 }
 
 #[test]

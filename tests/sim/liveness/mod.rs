@@ -548,21 +548,21 @@ fn consul_lists_a_busy_group_at_once_and_never_tears_a_semaphore() {
 
 #[test]
 fn a_few_fresh_seeds_make_progress() {
-    many::play_seeds(2, play);
+    many::play_seeds(0..2, play);
 }
 
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_make_progress() {
     let mut counts = Counts::new();
-    let outcomes = many::play_seeds(40, |seed| play(seed).0);
+    let outcomes = many::play_seeds(2..40, |seed| play(seed).0);
     for (kind, count) in outcomes.iter().flatten() {
         *counts.entry(kind.clone()).or_default() += count;
     }
     println!("{counts:?}");
     let has = |kind: &&str| counts.contains_key(*kind);
     let is_enough = ["LowDisk", "SlowDisk", "Cut", "Duplicate", "excuses"].iter().all(has);
-    assert!(outcomes.len() < 40 || is_enough, "too little happened to prove anything");
+    assert!(outcomes.len() < 38 || is_enough, "too little happened to prove anything");
 }
 
 #[test]

@@ -185,5 +185,5 @@ async fn judge(fleet: &Fleet, slot: usize, fault: Option<Fault>, second: u32) {
 #[test]
 #[ignore = "slow"]
 fn the_office_sees_the_truth() {
-    crate::many::play_seeds(4, play);
+    crate::many::play_seeds(0..4, play);
 }

@@ -219,7 +219,7 @@ pub fn play(seed: u64) {
 #[test]
 #[ignore = "slow"]
 fn values_get_their_lifetime_or_a_report() {
-    crate::many::play_seeds(6, play);
+    crate::many::play_seeds(0..6, play);
 }
 
 #[test]

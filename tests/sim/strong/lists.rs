@@ -103,5 +103,5 @@ async fn list(cluster: &Cluster, slot: usize, keys: &RefCell<Keys>) {
 #[test]
 #[ignore = "slow"]
 fn a_list_on_uneven_links_shows_no_deleted_key() {
-    crate::many::play_seeds(3, play);
+    crate::many::play_seeds(0..3, play);
 }
