@@ -7,96 +7,9 @@
 #               Runs each check of a release that has not yet passed on the present code, and prints
 #               every check's result, commit and size. After an interruption, run it again. It
 #               repeats the named suites even if they have passed, and runs none with --status.
-#   sim         Simulates clusters on all cores for KVS_SIM_SEEDS seeds or KVS_SIM_MINUTES,
-#               starting at KVS_SIM_FIRST (random). A failure prints its seed and the key's
-#               timeline.
-#   strong      The same for the strong keys, with changes of voters and a linearizability checker.
-#               It also checks quorum lists on slow, uneven links.
-#   sites       The same for sites, with changes of hub and scope, stale hubs and a thief. It also
-#               judges their health and their values' lifetimes.
-#   sessions    The same for Consul's sessions and locks.
-#   liveness    The same with faults that never heal. A healthy majority must go on serving.
-#   decade      Plays ten years of two vans and three members in virtual time.
-#   locks       Runs 100 rounds of `kvs lock` on a healthy cluster and 100 with a node cut off or
-#               killed, then 10,000 strong increments while each voter in turn is emptied.
-#   restarts    Makes KVS_TEST_SCALE rolling restarts of four nodes under load. No strong request
-#               may fail. Then restarts as many members under a writer of a local key, which must
-#               lose no increment.
-#   rollouts    Makes 10 applies under cuts, slow links and `kill -9`, and cuts a follower's power 4
-#               times, both multiplied by KVS_TEST_SCALE. KVS_CHAOS_SEED (random) repeats the faults.
-#   sentinel    Runs a real Redis Sentinel under a follower for KVS_TEST_SCALE minutes, with the
-#               recipe in deploy/docs/FLEET.md and without a copy. Requires Redis or micromamba.
-#   machine     Compares both storage engines with a model for KVS_SIM_MINUTES. A failure
-#               prints its seed and a minimal history.
-#   crash [MODULE]
-#               Runs all of tests/it/crash, or one module, KVS_TEST_SCALE times as long as
-#               CI does. Every system call fails in turn, and every file is damaged in turn.
-#   limits      Stores a million records and 300 maximum-size values under `ulimit -n 256`, opens
-#               1,100 idle connections under `ulimit -n 1024`, and scales the 512 MiB memory test, a
-#               resumed watch and a session's cost by KVS_TEST_SCALE.
-#   chaos       Runs KVS_CHAOS_ROUNDS rounds of link and node failures on real processes,
-#               scaled by KVS_TEST_SCALE. Uses network namespaces as root or with `unshare
-#               -Urn`.
-#   links [CASE ...]
-#               Measures a release build on slow, brief and metered links, behind NAT and proxies,
-#               and prints each result next to its target. Takes about 7 minutes and needs an idle
-#               machine. Requires python3 and network namespaces. See tests/e2e/links.py --help.
-#   upgrade     Upgrades three members and a site from the previous release under load, beside sites
-#               that stay on that release and on 0.1.0, and rolls back. Then runs the tests of the
-#               previous release's four clients against this build. Builds both releases once, into
-#               releases/ in the target directory. KVS_TEST_OLD_BIN and KVS_TEST_OLDEST_BIN name
-#               other builds of their servers. Requires python3 with venv, Node with npm, and Go.
-#   record      Writes this version's fixtures to tests/fixtures. Run it once for each release.
-#   members     Simulates membership with KVS_SIM_MEMBERS nodes for KVS_SIM_SEEDS seeds.
-#   outside     Tests a release build with curl and Java, behind nginx, and behind the sample Caddyfile.
-#   containers  Tests a release build's image and Compose file in Docker, and its Debian
-#               package under systemd, with an upgrade from the previous release and a rollback.
-#               Requires root, docker.io and docker-compose.
-#   packages [DIR]
-#               Builds the packages for x86-64 and arm64, unless DIR has them. Runs both as sites of an
-#               x86-64 cluster, one of them under qemu, and measures the other's memory.
-#   deploy [BIN]
-#               Fails every remote call of deploy/cluster.sh in turn, and plays KVS_SIM_SEEDS
-#               random sequences of its commands against the planner.
-#   hosts       Tests deploy/cluster.sh with a release build on six hosts with real systemd. Requires
-#               Debian 12, root and cgroup v1.
-#   kubernetes  Runs deploy/kubernetes/README.md on a real Kubernetes, with IPv4 and then with IPv6.
-#               Requires the same, and micromamba.
-#   bench [NAME ...]
-#               Runs all or the named benchmarks and compares them with tests/bench/aims.tsv. Fails
-#               on a large regression. Takes about an hour and needs an idle machine. Each file
-#               in tests/bench lists its settings. To repeat one comparison in reverse order:
-#               KVS_BENCH_REVERSE=1 KVS_BENCH_ONLY=put KVS_BENCH_STORES=valkey long.sh bench peers
-#               `peers` also measures KVS_TEST_OLD_BIN, a release build of the previous release.
-#               It fetches Consul and Valkey with micromamba, and etcd with Debian's apt.
-#               `fleet`, three hubs with 10,000 sites, only runs when it is named.
-#   api         Runs schemathesis against /openapi.json for KVS_API_SECONDS. Requires python3
-#               with venv, and access to PyPI.
-#   clients [BIN]
-#               Generates a Python and a TypeScript client from /openapi.json, then writes, swaps,
-#               lists and watches with each. Also installs the Rust client into an empty project.
-#               Builds kvs unless BIN is given. Requires python3 with venv, Node 20, and access to
-#               PyPI and npm.
-#   services [BIN]
-#               Runs two processes of each client for KVS_TEST_MINUTES under restarts, freezes,
-#               cuts, cancellations and proxy errors. KVS_CHAOS_SEED (random) repeats the faults.
-#               Requires python3 with venv, Node with npm, and Go.
-#   page [BIN]  Saves screenshots of the page at three widths in both themes under the target
-#               directory. Then measures its first view with KVS_PAGE_KEYS keys, and its
-#               memory during KVS_PAGE_SECONDS of 1,000 changes a second. Requires Chromium.
-#   consul [BIN [PYTEST_OPTION ...]]
-#               Compares Consul's API with a live Consul, runs the recipes in deploy/docs/CONSUL.md with
-#               the real programs, and cuts off KVS_TEST_SCALE holders of `consul lock`. Requires
-#               micromamba, and access to conda-forge and PyPI.
-#   model       Checks the replication rules on real stores, on random schedules and on every
-#               two-node schedule of up to KVS_RULES_DEPTH actions. Then plays the models of
-#               contexts, strong keys and sites. Each gets KVS_SIM_SEEDS schedules.
-#   mutants [OPTION | NAME ...]
-#               Checks that the tests catch each mutant. See tests/mutants/run.py --help.
-#   fuzz [TARGET ...]
-#               Runs libFuzzer on all or the named targets for KVS_FUZZ_SECONDS each. Requires
-#               cargo-fuzz.
+#   weekly      Prints the suites of the weekly workflow, as JSON.
 #
+# The other suites are listed in tests/long.txt.
 # To test another binary, such as one from deploy/release/dist.sh, set KVS_TEST_BIN to its absolute path.
 # Nothing is retried. Exit status: 0 passed, 1 failed or skipped, 2 usage error or missing tool.
 set -euo pipefail
@@ -106,42 +19,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 . tests/e2e/tools.sh
 build_environment
 
-# The checks of a release, with their default sizes. The environment overrides a size. On two cores,
-# all of them together must fit into a working day, or nobody would run them.
-#
-# A `source` check builds what it tests. In a release, a `binary` check tests the release build.
-checks='
-    liveness    source  KVS_SIM_SEEDS=500
-    strong      source  KVS_SIM_SEEDS=400
-    sim         source  KVS_SIM_SEEDS=200
-    sites       source  KVS_SIM_SEEDS=100
-    sessions    source  KVS_SIM_SEEDS=40
-    decade      source
-    members     source  KVS_SIM_MEMBERS=200 KVS_SIM_SEEDS=1
-    machine     source  KVS_SIM_MINUTES=3
-    model       source  KVS_SIM_SEEDS=10000 KVS_RULES_DEPTH=5
-    upgrade     binary
-    restarts    binary  KVS_TEST_SCALE=20
-    locks       binary
-    rollouts    binary  KVS_TEST_SCALE=20
-    sentinel    binary  KVS_TEST_SCALE=5
-    chaos       binary  KVS_CHAOS_ROUNDS=2 KVS_TEST_SCALE=2
-    crash       binary  KVS_TEST_SCALE=2
-    limits      binary  KVS_TEST_SCALE=2
-    links       binary
-    api         binary  KVS_API_SECONDS=120
-    clients     binary
-    services    binary  KVS_TEST_MINUTES=10
-    outside     binary
-    consul      binary  KVS_TEST_SCALE=3
-    page        binary  KVS_PAGE_KEYS=1000000 KVS_PAGE_SECONDS=120
-    deploy      binary  KVS_SIM_SEEDS=100
-    hosts       binary
-    kubernetes  binary
-    containers  binary
-    mutants     source
-    fuzz        source  KVS_FUZZ_SECONDS=30
-'
+suites=$(grep -E '^[a-z]+ +(source|binary|-) +(weekly|by-hand)' tests/long.txt)
 # The results of a release's checks hold for as long as these files stay the same.
 product=(.cargo Cargo.lock Cargo.toml deploy src ':!*.md' ':!deploy/docs' ':!src/*/tests/*' ':!src/*/tests.rs')
 results=$(realpath -m "$CARGO_TARGET_DIR/release-checks")
@@ -178,24 +56,14 @@ build_release() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --release --bi
 # CI uses fixed seeds, so that a failure points to the change under test. Fresh ones are tried here.
 fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
 
-run_sim() { simulate fresh_seeds_violate_no_promise; }
-run_strong() { simulate strong::fresh_seeds_are_linearizable; }
-run_sites() { simulate sites::fresh_seeds_keep_the_promises; }
-run_liveness() { simulate liveness::fresh_seeds_make_progress; }
-run_sessions() { simulate consul::fresh_seeds_keep_the_promises; }
-
-run_decade() {
-    KVS_SIM_YEAR_DAYS=365 simulate sites::decade::ten_years_lose_nothing_revive_nothing_and_leave_little_behind
-}
-
+# simulate FILTER: runs the simulator's tests whose names start with FILTER.
 simulate() {
-    local test=$1 binary
+    local binary names
     binary=$(test_binary sim)
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} \
-        "$binary" --exact "$test" --include-ignored --nocapture | tee "$work/sim"
-    # Fail if no test ran, for example after a rename.
-    grep -q '^test result: ok. 1 passed' "$work/sim"
+    mapfile -t names < <("$binary" --list | sed -n "s/^\($1.*\): test$/\1/p")
+    ((${#names[@]} > 0)) || stop "no test in tests/sim starts with $1"
+    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} "$binary" --exact "${names[@]}" --include-ignored --nocapture
 }
 
 run_machine() {
@@ -217,43 +85,29 @@ count_tests() {
     printf '%d tests\n' "$(wc -l <<<"$names")"
 }
 
-# Runs through cargo, which also builds the kvs binary that these tests start.
+# slow_tests FILTER...: runs these tests of tests/it, one filter after another. Cargo also builds the
+# kvs binary that they start.
 slow_tests() {
-    cargo test --locked --test it -- "$1" --include-ignored --nocapture
+    local filter
+    for filter in "$@"; do
+        count_tests "$filter"
+        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} \
+            cargo test --locked --test it -- "$filter" --include-ignored --nocapture || return 1
+    done
 }
 
-run_crash() { count_tests "crash::${1:-}" && slow_tests "crash::${1:-}"; }
-
-run_rollouts() {
-    count_tests fleet::faults &&
-        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} slow_tests fleet::faults
-}
+run_crash() { slow_tests "crash::${1:-}"; }
 
 run_sentinel() {
     local -x PATH=$PATH:$kvs_tools/redis/bin
     command -v redis-server >/dev/null || conda_create "$kvs_tools/redis" redis-server=7.2 ||
         stop "cannot install Redis; install redis-server, or micromamba"
-    count_tests fleet::sentinel && slow_tests fleet::sentinel
+    slow_tests fleet::sentinel
 }
 
 run_locks() {
-    count_tests chaos::strong::the_lock && count_tests cluster::strong::no_increment &&
-        KVS_TEST_SCALE=25 slow_tests chaos::strong::the_lock &&
+    KVS_TEST_SCALE=25 slow_tests chaos::strong::the_lock &&
         KVS_TEST_SCALE=5 slow_tests cluster::strong::no_increment
-}
-
-run_restarts() {
-    local name
-    for name in cluster::strong::rolling cluster::restarts::a_single_writer; do
-        count_tests "$name" && slow_tests "$name" || return 1
-    done
-}
-
-run_limits() {
-    local name
-    for name in hostile::{descriptors,memory}:: api::watch::a_reconnecting cluster::sessions::one_difference; do
-        count_tests "$name" && slow_tests "$name" || return 1
-    done
 }
 
 run_api() {
@@ -301,10 +155,9 @@ run_consul() {
 
 run_chaos() {
     local rounds=$KVS_CHAOS_ROUNDS round
-    count_tests chaos::
     for ((round = 1; round <= rounds; round++)); do
         printf 'round %d of %d\n' "$round" "$rounds"
-        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} slow_tests chaos:: || return 1
+        slow_tests chaos:: || return 1
     done
 }
 
@@ -358,7 +211,7 @@ run_upgrade() {
     build_previous || return 1
     [[ ${KVS_TEST_OLDEST_BIN:-} ]] || build_old "$oldest_release" || return 1
     local -x KVS_TEST_OLDEST_BIN=${KVS_TEST_OLDEST_BIN:-$releases/$oldest_release/kvs}
-    count_tests cluster::upgrade:: && slow_tests cluster::upgrade:: || return 1
+    slow_tests cluster::upgrade:: || return 1
 
     prepare_pytest
     prepare_clients
@@ -388,15 +241,6 @@ run_record() {
     awk -F '\t' '!(($1 $2) in kept) || length < length(kept[$1 $2]) { kept[$1 $2] = $0 }
         END { for (shape in kept) print kept[shape] }' "$work/record.messages" |
         LC_ALL=C sort | cut -f 1,3,4 >"$into/messages.tsv"
-}
-
-run_members() {
-    local binary found
-    binary=$(test_binary sim)
-    [[ -x $binary ]] || stop "the simulation could not be built; see above"
-    found=$("$binary" membership:: --list 2>/dev/null | grep -c ': test$' || true)
-    ((found > 0)) || stop "no test in tests/sim starts with membership::"
-    "$binary" membership:: --include-ignored --nocapture
 }
 
 # fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
@@ -494,7 +338,7 @@ run_model() {
 
 run_bench() {
     local names=("$@") name started failed=()
-    (($# > 0)) || names=(peers growth large swap reconcile collect front overload rollout)
+    (($# > 0)) || names=(peers growth reconcile rollout)
     local -x PATH=$PATH
     if [[ " ${names[*]} " == *" peers "* ]]; then prepare_peers; fi
     # A benchmark that does not build fails again below, without stopping the others.
@@ -553,8 +397,9 @@ run_mutants() {
 # Prints the sizes at which suite $1 would run, as NAME=VALUE words.
 size_of() {
     local name defaults setting variable sizes=()
-    while read -r name _ defaults; do
+    while read -r name _ _ defaults; do
         [[ $name == "$1" ]] || continue
+        defaults=${defaults%% |*}
         # In a simulation, a time limit takes the place of the number of seeds.
         if [[ ${KVS_SIM_MINUTES:-} && $defaults =~ ^KVS_SIM_SEEDS=[0-9]+$ ]]; then defaults=KVS_SIM_MINUTES=; fi
         for setting in $defaults; do
@@ -562,12 +407,12 @@ size_of() {
             [[ ${!variable:-1} =~ ^[1-9][0-9]*$ ]] || stop "$variable must be a whole number, not \"${!variable}\""
             sizes+=("$variable=${!variable:-${setting#*=}}")
         done
-    done <<<"$checks"
+    done <<<"$suites"
     echo "${sizes[*]}"
 }
 
 # Prints the names of a release's checks, or of those of kind $1.
-check_names() { awk -v kind="${1:-}" 'NF && $2 ~ kind { print $1 }' <<<"$checks"; }
+check_names() { awk -v kind="${1:-[a-z]}" '$2 ~ kind { print $1 }' <<<"$suites"; }
 
 # Succeeds if the product in the working tree is that of commit $1.
 is_current() { git diff --quiet "$1" -- "${product[@]}" 2>/dev/null; }
@@ -665,16 +510,18 @@ run_release() {
 case ${1:-} in
     -h | --help)
         sed -n '2,/^set /p' tests/long.sh | sed '$d; s/^# \{0,1\}//'
-        printf '\nThe checks of a release, what they test, and their default sizes:%s' "$checks"
-        exit 0
+        echo && cat tests/long.txt && exit
         ;;
+    weekly) awk '$3 == "weekly" { printf "%s\"%s\"", n++ ? "," : "[", $1 } END { print "]" }' <<<"$suites" && exit ;;
 esac
-declare -F "run_${1:-}" >/dev/null ||
-    stop "choose a suite: $(compgen -A function run_ | sed 's/^run_//' | xargs)"
+row=$(awk -v name="${1:-}" '$1 == name' <<<"$suites")
+[[ $row || ${1:-} == release ]] || stop "choose a suite: release $(cut -d ' ' -f 1 <<<"$suites" | xargs)"
+command=("run_$1" "${@:2}")
+[[ $row != *'|'* ]] || read -ra command <<<"${row#*|}"
 size=$(size_of "$1")
 for setting in $size; do export "${setting?}"; done
 begin=$SECONDS
-if "run_$1" "${@:2}"; then
+if "${command[@]}"; then
     printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
 else
     printf 'long.sh %s: FAILED after %d s; see above\n' "$1" $((SECONDS - begin)) >&2

@@ -1,8 +1,4 @@
-# Runs the suites of tests/long.sh every week, each in its own job. Run the others by hand:
-#   bench              its targets depend on the hardware
-#   containers         needs a Docker engine of its own, and these jobs already run in a container
-#   hosts, kubernetes  need cgroup v1, which GitHub's runners lack
-#   record             writes the fixtures of a release
+# Runs the suites that tests/long.txt marks as weekly, each in its own job.
 name: Long runs
 
 on:
@@ -14,42 +10,25 @@ permissions:
   contents: read
 
 jobs:
+  list:
+    runs-on: ubuntu-24.04
+    outputs:
+      suites: ${{ steps.list.outputs.suites }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "suites=$(tests/long.sh weekly)" >>"$GITHUB_OUTPUT"
   long:
+    needs: list
     name: ${{ matrix.suite }}
     strategy:
       fail-fast: false
       # Leave some runners for pull requests.
       max-parallel: 8
       matrix:
-        suite:
-          - api
-          - chaos
-          - clients
-          - consul
-          - crash
-          - decade
-          - deploy
-          - fuzz
-          - limits
-          - links
-          - liveness
-          - locks
-          - machine
-          - members
-          - model
-          - mutants
-          - outside
-          - packages
-          - page
-          - restarts
-          - rollouts
-          - sentinel
-          - services
-          - sessions
-          - sim
-          - sites
-          - strong
-          - upgrade
+        suite: ${{ fromJSON(needs.list.outputs.suites) }}
     runs-on: ubuntu-24.04
     # The tests create network namespaces and mount file systems. --init reaps the nodes that they kill.
     container:
@@ -91,7 +70,6 @@ jobs:
         # Nobody waits for these jobs, so they search for longer than a release's checks do.
         env:
           KVS_CHAOS_ROUNDS: 10
-          KVS_FUZZ_SECONDS: 600
           KVS_RULES_DEPTH: 6
           KVS_SIM_MINUTES: 60
       - if: failure() && matrix.suite == 'fuzz'

@@ -142,7 +142,7 @@ check_called() {
         esac
         if [[ $word == tests/long.sh ]]; then
             word=${line#*tests/long.sh } && word=${word%% *}
-            grep -q "^run_$word()" tests/long.sh || fail "tests/long.sh has no suite $word: $line"
+            [[ $word == release ]] || grep -q "^$word  " tests/long.txt || fail "tests/long.sh has no suite $word: $line"
         fi
     done < <(blocks 'sh ci' && blocks 'sh long')
 }
