@@ -171,3 +171,69 @@ impl Step {
         rules.is_far_ahead(end, self.from) && end <= self.to
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE: i64 = 60;
+    const HOUR: i64 = 60 * MINUTE;
+    const DAY: i64 = 24 * HOUR;
+    const RIGHT: MachineError = MachineError { ahead: Duration::ZERO, was_right: true };
+
+    /// Counts seconds from the site's last contact with a hub.
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::saturating((1_800_000_000 + seconds).unsigned_abs() * 1_000_000)
+    }
+
+    fn rules() -> ClockRules {
+        ClockRules { drift_max: Duration::from_secs(60), earliest: at(-365 * DAY) }
+    }
+
+    fn restart(error: MachineError, machine: Timestamp) -> SiteTime {
+        SiteTime::start(rules(), at(0), at(0), error, machine)
+    }
+
+    #[test]
+    fn a_restart_counts_the_downtime_only_if_the_machine_knows_it() {
+        let local_time = RIGHT.measured(rules(), at(2 * HOUR), at(0));
+        for (machine, error, clock, time, is_checked) in [
+            ("has a battery", RIGHT, at(DAY), at(DAY), true),
+            ("stands still without power", RIGHT, at(MINUTE), at(MINUTE), false),
+            ("saves its clock hourly", RIGHT, at(-HOUR), at(0), false),
+            ("starts in 1970", RIGHT, Timestamp::saturating(0), at(0), false),
+            ("keeps local time", local_time, at(DAY + 2 * HOUR), at(DAY), false),
+        ] {
+            let site = restart(error, clock);
+            assert_eq!((site.started_at, site.is_checked()), (time, is_checked), "{machine}");
+        }
+    }
+
+    #[test]
+    fn an_offline_site_follows_a_correction_but_not_a_clock_that_loses_time() {
+        let fast = SiteTime::start(rules(), at(30 * DAY), at(0), RIGHT, at(30 * DAY));
+        assert_eq!(fast.by_machine(rules(), at(HOUR)).started_at, at(HOUR));
+        assert_eq!(fast.by_machine(rules(), at(30 * DAY - HOUR)).started_at, at(30 * DAY));
+        // No clock can take back what a hub has said.
+        assert_eq!(restart(RIGHT, at(0)).by_machine(rules(), at(-2 * DAY)).started_at, at(0));
+    }
+
+    #[test]
+    fn a_correction_moves_only_the_lifetimes_that_no_hub_can_have() {
+        let step = Step { from: at(0), to: at(DAY) };
+        let fresh = OwnLifetime {
+            set_at: at(0),
+            end: at(HOUR),
+            is_fresh: true,
+            is_private: true,
+            is_unsent: true,
+        };
+        let remedy = |lifetime| step.remedy(rules(), lifetime);
+        assert!(remedy(fresh) == Some(Remedy::Move));
+        assert_eq!(step.moved(fresh.end), at(DAY + HOUR));
+        assert!(remedy(OwnLifetime { end: at(-1), ..fresh }).is_none());
+        // The day may really have passed while the power was off.
+        assert!(remedy(OwnLifetime { is_fresh: false, ..fresh }) == Some(Remedy::Report));
+        assert!(remedy(OwnLifetime { is_private: false, is_unsent: false, ..fresh }).is_none());
+    }
+}
