@@ -2,16 +2,11 @@
 
 use std::io::{BufRead as _, Write as _};
 use std::net::SocketAddr;
-use std::sync::Arc;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tokio_util::either::Either;
 
 use crate::support::Node;
-use crate::support::client::trusting;
 
 const LENGTH: &[u8] = b"content-length: ";
 
@@ -21,12 +16,11 @@ pub struct Target {
     pub address: SocketAddr,
     /// The value of `Authorization` in each request.
     pub authorization: Option<String>,
-    pub tls: Option<TlsConnector>,
 }
 
 /// An open connection and its most recent response.
 pub struct Line {
-    stream: Either<TlsStream<TcpStream>, TcpStream>,
+    stream: TcpStream,
     /// Header lines sent with every request.
     headers: String,
     request: Vec<u8>,
@@ -39,25 +33,12 @@ impl Target {
     /// Describes a node, including the token of its testbed.
     pub fn of(node: &Node) -> Self {
         let authorization = node.client.authorization().map(str::to_owned);
-        Self { address: node.http, authorization, tls: None }
-    }
-
-    /// Switches to HTTPS, trusting the CAs in `ca` (PEM).
-    pub fn secure(self, ca: &str) -> Self {
-        let config = Arc::new(trusting(ca, rustls::ALL_VERSIONS));
-        Self { tls: Some(config.into()), ..self }
+        Self { address: node.http, authorization }
     }
 
     pub async fn connect(&self) -> Line {
         let stream = TcpStream::connect(self.address).await.expect("the server listens");
         stream.set_nodelay(true).expect("an option");
-        let stream = match &self.tls {
-            Some(tls) => {
-                let handshake = tls.connect(self.address.ip().into(), stream);
-                Either::Left(handshake.await.expect("a handshake"))
-            }
-            None => Either::Right(stream),
-        };
         let mut headers = format!("host: {}\r\n", self.address);
         if let Some(value) = &self.authorization {
             headers.extend(["authorization: ", value, "\r\n"]);
@@ -110,20 +91,6 @@ impl Line {
     pub fn number(&self, name: &str) -> Option<u64> {
         let (_, rest) = str::from_utf8(self.body()).ok()?.split_once(&format!("\"{name}\":"))?;
         rest.split(|letter: char| !letter.is_ascii_digit()).next()?.parse().ok()
-    }
-
-    /// Starts a streaming request and waits for the response headers.
-    pub async fn begin(&mut self, path: &str) {
-        self.send("GET", path, "", b"").await;
-        self.until(b"\r\n\r\n").await;
-    }
-
-    /// Reads and discards data until `text` appears.
-    pub async fn until(&mut self, text: &[u8]) {
-        while !self.response.windows(text.len()).any(|part| part == text) {
-            self.read().await;
-        }
-        self.response.clear();
     }
 
     async fn send(&mut self, method: &str, path: &str, headers: &str, body: &[u8]) {

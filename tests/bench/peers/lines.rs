@@ -113,7 +113,11 @@ impl Speaker {
 
     pub async fn get(&mut self, key: &str) -> bool {
         match self {
-            Self::Http(line) => assert_eq!(ask(line, "GET", key, "", b"").await, 200),
+            Self::Http(line) => match ask(line, "GET", key, "", b"").await {
+                // An overloaded node serves one sender only 64 requests at a time.
+                503 => return false,
+                status => assert_eq!(status, 200),
+            },
             Self::Consul(line) => {
                 let mode = consul_mode(key);
                 assert_eq!(ask_consul(line, "GET", &format!("{key}?{mode}"), b"").await, 200);

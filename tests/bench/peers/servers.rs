@@ -75,7 +75,7 @@ impl Server {
     /// Returns where the client with this number connects.
     pub fn target(&self, client: u32) -> Target {
         let address = self.addresses[client as usize % self.addresses.len()];
-        Target { address, authorization: self.authorization.clone(), tls: None }
+        Target { address, authorization: self.authorization.clone() }
     }
 
     /// Lets the server run during `work`. Its background work must not slow down the next server,
