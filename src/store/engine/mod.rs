@@ -289,6 +289,12 @@ pub trait Engine: Send + Sync + 'static {
         self.get(LAST_COMMIT.0, LAST_COMMIT.1).map(drop)
     }
 
+    /// Whether many of the latest lookups have had to wait for the disk. An engine that cannot tell
+    /// assumes so.
+    fn has_slow_reads(&self) -> bool {
+        true
+    }
+
     /// Returns keys that split a family into roughly equal parts for a parallel scan. The list is
     /// empty if the family is small or the engine cannot estimate sizes.
     fn cuts(&self, _family: Family, _parts: usize) -> Vec<Vec<u8>> {

@@ -2,7 +2,8 @@
 //!
 //! The writer reads one record after another, so on a slow disk, every write would wait for the
 //! reads of all those before it. A prefetch decides nothing: the writer still makes each read
-//! itself, and goes to the disk if the entry has been evicted again.
+//! itself, and goes to the disk if the entry has been evicted again. While the disk is fast, that
+//! would only double the work, so nothing is prefetched.
 
 use std::pin::Pin;
 
@@ -102,6 +103,9 @@ impl Store {
 
     /// Makes these reads side by side. Errors are left for the writer to find.
     pub(crate) async fn prefetch(&self, mut reads: Vec<Prefetch>) {
+        if !self.shared.engine.has_slow_reads() {
+            return;
+        }
         if reads.len() <= INLINE_KEYS_MAX {
             reads.retain(|it| blocking::attempt(|| it.read(&self.shared)).is_none());
         }

@@ -6,6 +6,7 @@
 mod checkpoint;
 mod compact;
 mod dir;
+mod latency;
 mod log_format;
 mod open;
 mod replace;
@@ -36,7 +37,9 @@ use crate::identity::OpenError;
 use crate::pinned::{Pinned, unpin};
 pub use checkpoint::Checkpoint;
 use kvs_runtime::blocking;
+use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::EngineStats;
+use latency::Latency;
 pub use open::{RocksSettings, is_patched};
 use replace::DatabasePlace;
 use salvage::Salvaged;
@@ -77,6 +80,9 @@ pub struct Rocks {
     damage: Mutex<Option<StorageError>>,
     /// The share of blob files that a compaction may currently rewrite.
     blob_cutoff: Mutex<f64>,
+    clock: Clock,
+    /// Of the lookups that were allowed to wait for the disk.
+    latency: Latency,
 }
 
 /// The directory that was opened, whatever is at its path now.
@@ -480,7 +486,16 @@ impl Database {
 
 impl Engine for Rocks {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        self.noting(self.database()?.get(family, key, &read_options()))
+        let began = blocking::may_wait().then(|| self.clock.instant());
+        let found = self.database()?.get(family, key, &read_options());
+        if let Some(began) = began {
+            self.latency.record(self.clock.instant() - began);
+        }
+        self.noting(found)
+    }
+
+    fn has_slow_reads(&self) -> bool {
+        self.latency.is_high()
     }
 
     fn scan(

@@ -13,11 +13,13 @@ use rocksdb::{
     DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager,
 };
 
+use super::latency::Latency;
 use super::replace::DatabasePlace;
 use super::tail::Tail;
 use super::{Database, OpenedDirectory, Rocks, dir, log_format};
 use crate::engine::{Family, StorageError};
 use crate::pinned::unpin;
+use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::EngineStats;
 
 /// A put fills three memtables: those of the records, the history and the feed.
@@ -124,6 +126,8 @@ impl Rocks {
             tail: Mutex::default(),
             damage: Mutex::default(),
             blob_cutoff: Mutex::default(),
+            clock: Clock::system(),
+            latency: Latency::default(),
         })
     }
 
