@@ -13,7 +13,7 @@
 //! - `KVS_BENCH_DOCUMENTS` (500000): number of documents for `documents` and `fill`
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order of the servers in the first round
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
-//!   and `strong,latency,ycsb,consul,fill,documents`
+//!   and `strong,latency,ycsb,consul,fill,documents,footprint`
 //! - `KVS_BENCH_YCSB` (all): the kinds of keys for YCSB, any of `local,strong`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,valkey,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
@@ -38,6 +38,7 @@ mod documents;
 #[path = "../figure.rs"]
 mod figure;
 mod fill;
+mod footprint;
 mod lines;
 #[path = "../load/mod.rs"]
 mod load;
@@ -94,12 +95,13 @@ const WORKS: [(Work, &str); 6] = [
     (Work::Lock, "Lock handover"),
 ];
 
-const CLUSTER_WORKS: [(Work, &str); 5] = [
+const CLUSTER_WORKS: [(Work, &str); 6] = [
     (Work::Get, "get"),
     (Work::Put, "put"),
     (Work::Swap, "swap"),
     (Work::List(20), "list of 20 keys"),
     (Work::List(1000), "list of 1000 keys"),
+    (Work::Documents(100), "list of 100 documents"),
 ];
 
 fn main() {
@@ -127,6 +129,9 @@ fn main() {
         }
         if wanted("documents") {
             documents::run().await;
+        }
+        if wanted("footprint") {
+            footprint::run().await;
         }
     });
 }

@@ -2,6 +2,7 @@
 
 use std::any::Any;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::rc::Rc;
 use std::time::Duration;
@@ -48,6 +49,8 @@ pub struct Server {
     /// Clients are spread over these.
     pub addresses: Vec<SocketAddr>,
     pub processes: Vec<u32>,
+    /// Where each process keeps its data.
+    pub dirs: Vec<PathBuf>,
     /// Begins every key. Under `strong/`, requests must be linearizable.
     pub prefix: &'static str,
     /// The value of `Authorization` in HTTP requests.
@@ -147,11 +150,7 @@ pub async fn single() -> Vec<Server> {
     // Both get the same requests, so that the client and the network cost the same.
     let authorization = all[0].authorization.clone();
     all.extend(bare.map(|bare| Server { authorization, ..bare }));
-    all.extend(start("Valkey", Protocol::Valkey, "valkey-server", |at, dir| {
-        let port = at.port().to_string();
-        let words = ["--port", &port, "--dir", dir, "--save", "", "--appendonly", "yes"];
-        (owned(&[&words[..], &["--appendfsync", "always"]].concat()), vec![])
-    }));
+    all.extend(valkey().await);
     all.extend(start("NATS KV", Protocol::Nats, "nats-server", |at, dir| {
         let port = at.port().to_string();
         (owned(&["-a", "127.0.0.1", "-p", &port, "-js", "-sd", dir]), vec![])
@@ -163,6 +162,17 @@ pub async fn single() -> Vec<Server> {
         super::lines::make_bucket(server).await;
     }
     all
+}
+
+/// Starts one node of Valkey, which syncs every write.
+pub async fn valkey() -> Option<Server> {
+    let valkey = start("Valkey", Protocol::Valkey, "valkey-server", |at, dir| {
+        let port = at.port().to_string();
+        let words = ["--port", &port, "--dir", dir, "--save", "", "--appendonly", "yes"];
+        (owned(&[&words[..], &["--appendfsync", "always"]].concat()), vec![])
+    });
+    ready(valkey.as_slice()).await;
+    valkey
 }
 
 /// Starts three nodes each of kvs and etcd, with a one-way `delay` between them.
@@ -224,6 +234,7 @@ fn of_cluster(name: &'static str, cluster: Cluster, proxy: Option<Proxy>) -> Ser
         protocol: Protocol::Kvs,
         addresses: cluster.nodes.iter().map(|node| node.http).collect(),
         processes: cluster.nodes.iter().map(Node::pid).collect(),
+        dirs: cluster.nodes.iter().map(|node| node.place.data_dir()).collect(),
         prefix: "",
         authorization: Target::of(&cluster.nodes[0]).authorization,
         runs: Rc::new((cluster, proxy)),
@@ -256,6 +267,7 @@ async fn node(name: &'static str, testbed: Testbed) -> Server {
         protocol: Protocol::Kvs,
         addresses: vec![node.http],
         processes: vec![node.pid()],
+        dirs: vec![node.place.data_dir()],
         prefix: "",
         authorization: Target::of(&node).authorization,
         runs: Rc::new(node),
@@ -280,16 +292,15 @@ fn start(
     let dir = tempfile::tempdir().expect("a directory");
     let (words, environment) = arguments(at, dir.path().to_str().expect("a path of text"));
     let child = spawn(program, &words, environment)?;
-    let processes = vec![child.0.id()];
-    let runs = Rc::new((child, dir));
     Some(Server {
         name,
         protocol,
         addresses: vec![at],
-        processes,
+        processes: vec![child.0.id()],
+        dirs: vec![dir.path().to_owned()],
         prefix: "",
         authorization: None,
-        runs,
+        runs: Rc::new((child, dir)),
     })
 }
 
@@ -359,6 +370,7 @@ pub async fn etcd(count: usize, delay: Duration) -> Option<Server> {
         protocol: Protocol::Etcd,
         addresses,
         processes,
+        dirs: runs.iter().map(|(_, dir)| dir.path().to_owned()).collect(),
         prefix: "",
         authorization: None,
         runs: Rc::new(runs),
@@ -399,6 +411,7 @@ fn consul(authorization: &str) -> Option<Server> {
         protocol: Protocol::Consul,
         addresses: at.to_vec(),
         processes: runs.iter().map(|(child, _)| child.0.id()).collect(),
+        dirs: runs.iter().map(|(_, dir)| dir.path().to_owned()).collect(),
         prefix: "",
         authorization: Some(authorization.to_owned()),
         runs: Rc::new(runs),
