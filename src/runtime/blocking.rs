@@ -10,11 +10,16 @@
 //! has done neither.
 
 use std::cell::Cell;
-use std::sync::Arc;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, oneshot};
 use tokio::task::{JoinError, JoinSet};
+
+/// The last job of a batch waits for all the others.
+const BATCH_JOBS_MAX: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
@@ -66,6 +71,63 @@ pub async fn run_limited<T: Send + 'static>(
     joined(task.join_next().await.unwrap_or_else(|| unreachable!("the set has a task"))).await
 }
 
+type Job = Box<dyn FnOnce() + Send>;
+
+/// Lets short jobs that arrive together share a blocking thread. Waking a thread for each would cost
+/// more than a read from the page cache.
+#[derive(Default)]
+pub struct Batcher {
+    /// The latest batch, which is emptied when its thread starts.
+    open: Mutex<Weak<Mutex<Vec<Job>>>>,
+}
+
+impl Batcher {
+    /// Like [`run_limited`], but `work` may have to wait for the other jobs of its batch.
+    pub async fn run<T: Send + 'static>(
+        &self,
+        threads: &Arc<Semaphore>,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        let (sender, result) = oneshot::channel();
+        let job = Box::new(move || drop(sender.send(catch_unwind(AssertUnwindSafe(work)))));
+        if let Err(job) = self.add(threads, job) {
+            run_limited(threads, job).await;
+        }
+        match result.await {
+            Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
+            // The runtime is shutting down.
+            Err(_) => std::future::pending().await,
+        }
+    }
+
+    /// Returns `job` if no thread is free. Batches would then pile up jobs that nobody waits for.
+    fn add(&self, threads: &Arc<Semaphore>, job: Job) -> Result<(), Job> {
+        let mut open = self.open.lock();
+        if let Some(batch) = open.upgrade()
+            && let mut jobs = batch.lock()
+            && (1..BATCH_JOBS_MAX).contains(&jobs.len())
+        {
+            jobs.push(job);
+            return Ok(());
+        }
+        let Ok(permit) = threads.clone().try_acquire_owned() else { return Err(job) };
+        let batch = Arc::new(Mutex::new(vec![job]));
+        *open = Arc::downgrade(&batch);
+        drop(open);
+        tokio::spawn(async move {
+            // This lets the worker's other tasks add their jobs.
+            tokio::task::yield_now().await;
+            run(move || {
+                let jobs = std::mem::take(&mut *batch.lock());
+                jobs.into_iter().for_each(|job| job());
+                drop(permit);
+            })
+            .await;
+        });
+        Ok(())
+    }
+}
+
 /// Hands this worker's other tasks to another thread, and then runs `work`. This is for destructors,
 /// which cannot await [`run`].
 pub fn run_in_place<T>(work: impl FnOnce() -> T) -> T {
@@ -113,7 +175,7 @@ fn is_single_threaded() -> bool {
 async fn joined<T>(result: Result<T, JoinError>) -> T {
     match result.map_err(JoinError::try_into_panic) {
         Ok(result) => result,
-        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        Err(Ok(panic)) => resume_unwind(panic),
         // The runtime is shutting down and will not poll this future again.
         Err(Err(_)) => std::future::pending().await,
     }
@@ -134,6 +196,28 @@ mod tests {
         assert_eq!(said.await.unwrap(), (true, Some(false), None));
         let unsaid = tokio::spawn(async { may_wait() });
         assert_eq!(unsaid.await.is_err(), cfg!(debug_assertions));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn jobs_that_arrive_together_share_a_thread_but_not_a_panic() {
+        let shared = Arc::new((Batcher::default(), Arc::new(Semaphore::new(2))));
+        let count = 3 * BATCH_JOBS_MAX;
+        // On the only worker, all tasks are ready before the first of them runs.
+        let start = async move {
+            let task = |number| {
+                let shared = shared.clone();
+                let job = move || (assert_ne!(number, 1), may_wait(), std::thread::current().id());
+                tokio::spawn(async move { shared.0.run(&shared.1, job).await })
+            };
+            Vec::from_iter((0..count).map(task))
+        };
+        let mut threads = Vec::new();
+        for (number, task) in tokio::spawn(start).await.unwrap().into_iter().enumerate() {
+            let done = task.await.ok();
+            assert_eq!(done.map(|it| it.1), (number != 1).then_some(true));
+            threads.extend(done.map(|it| it.2));
+        }
+        assert!(threads[..BATCH_JOBS_MAX / 2].iter().all(|it| *it == threads[0]));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]

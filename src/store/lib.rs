@@ -184,6 +184,7 @@ struct Shared {
     read_only_comparisons: Semaphore,
     large_reads: LargeReads,
     reading_threads: Arc<Semaphore>,
+    fast_reads: blocking::Batcher,
 }
 
 /// A handle to this node's data. Cheap to clone.
@@ -259,6 +260,7 @@ impl Store {
             read_only_comparisons: Semaphore::new(1),
             large_reads: LargeReads::default(),
             reading_threads: Semaphore::new(settings.reading_threads_max).into(),
+            fast_reads: blocking::Batcher::default(),
             engine,
             clock,
             metrics,
@@ -357,13 +359,18 @@ impl Store {
     }
 
     /// Like [`Self::blocking`], on a limited number of threads. A slow disk then leaves enough of
-    /// them for other work.
+    /// them for other work. On a fast disk, reads that arrive together share a thread.
     async fn read_from_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
-        let store = self.clone();
-        blocking::run_limited(&self.shared.reading_threads, move || work(&store)).await
+        let (store, threads) = (self.clone(), &self.shared.reading_threads);
+        let work = move || work(&store);
+        if self.shared.engine.has_slow_reads() {
+            blocking::run_limited(threads, work).await
+        } else {
+            self.shared.fast_reads.run(threads, work).await
+        }
     }
 }
 

@@ -45,7 +45,11 @@ async fn cached_reads_and_gossip_go_on_while_other_reads_hang() {
     n1.client.get(&hot).await.expect(200);
 
     stalls.hold_reads(true);
-    let cold = join_all(paths.iter().map(|(path, _)| n1.client.get(path)));
+    // Reads that arrive together could share a thread.
+    let cold = join_all((0..).zip(&paths).map(async |(earlier, (path, _))| {
+        stalls.holds(earlier).await;
+        n1.client.get(path).await
+    }));
     let meanwhile = async {
         stalls.holds(paths.len() as u64).await;
         assert_eq!(n1.client.get(&hot).await.expect(200).text(), hot_value);
