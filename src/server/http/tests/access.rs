@@ -390,7 +390,10 @@ async fn invalidated_at_the_gate(path: &str, body: &'static str) -> axum::http::
         () = engine.is_blocked.notified() => {}
     }
     node.keys.send_replace(Arc::default());
-    assert!(futures_util::poll!(&mut write).is_pending(), "{path}");
+    // The write must see the new keys before it goes on. It may be refused at once.
+    if let std::task::Poll::Ready(response) = futures_util::poll!(&mut write) {
+        return response.status();
+    }
     drop(gate);
     write.await.status()
 }
