@@ -119,7 +119,9 @@ impl Batcher {
             tokio::task::yield_now().await;
             run(move || {
                 let jobs = std::mem::take(&mut *batch.lock());
-                jobs.into_iter().for_each(|job| job());
+                for job in jobs {
+                    job();
+                }
                 drop(permit);
             })
             .await;
@@ -209,7 +211,7 @@ mod tests {
                 let job = move || (assert_ne!(number, 1), may_wait(), std::thread::current().id());
                 tokio::spawn(async move { shared.0.run(&shared.1, job).await })
             };
-            Vec::from_iter((0..count).map(task))
+            (0..count).map(task).collect::<Vec<_>>()
         };
         let mut threads = Vec::new();
         for (number, task) in tokio::spawn(start).await.unwrap().into_iter().enumerate() {
