@@ -25,10 +25,10 @@ export function reportWrite(key, done) {
   const settled = new AbortController();
   setTimeout(() => settled.abort(), NOTICING_MS);
   const recheck = () => {
-    if (!isCutOff()) return;
+    // A status without unsent changes may be older than the write, so keep watching.
+    if (!isCutOff() || status.cluster?.unreplicated === 0) return;
     settled.abort();
-    if (status.cluster?.unreplicated !== 0)
-      toast('This node is cut off, so your last change may not have been sent yet.', 'warn');
+    toast('This node is cut off, so your last change may not have been sent yet.', 'warn');
   };
   status.addEventListener('change', recheck, { signal: settled.signal });
 }
