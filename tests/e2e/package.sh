@@ -5,7 +5,7 @@
 #
 # Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
 # the node, upgrades the package, purges it and makes it a site, whose follower an unprivileged user
-# attacks. With --old, the binary of 0.2.0 or 0.1.0, it also rolls the site back to that package and
+# attacks. With --old, the binary of an earlier release, it also rolls the site back to that package and
 # upgrades it again. Requires root and docker.io.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
@@ -176,7 +176,8 @@ fi
 case $("$old" --version) in
     'kvs 0.1.0'*) version=0.1.0 commit=1f5a30a6 ;;
     'kvs 0.2.0'*) version=0.2.0 commit=11a838cd ;;
-    *) fail "--old must be the binary of 0.2.0 or 0.1.0" ;;
+    'kvs 0.3.0'*) version=0.3.0 commit=a2f7a952 ;;
+    *) fail "--old must be the binary of an earlier release" ;;
 esac
 git clone --quiet . "$work/source" && git -C "$work/source" checkout --quiet "$commit"
 "$work/source/deploy/release/package.sh" --out "$work/old" --bin "$old" >/dev/null
@@ -191,13 +192,14 @@ apply four >/dev/null
 runs four
 printf 'rolled back to %s with the new settings in place\n' "$version"
 
-if [[ $version == 0.2.0 ]]; then
+if [[ $version != 0.1.0 ]]; then
     said=$(install later)
-    [[ $said == *'narrow that line'* ]] || fail "the upgrade does not warn of the grant: $said"
+    [[ $version != 0.2.0 || $said == *'narrow that line'* ]] ||
+        fail "the upgrade does not warn of the grant: $said"
     apply five >/dev/null
     runs five
     as_nobody 'kvs put shops/7/open yes' >/dev/null || fail "the upgrade lost the grant"
-    printf 'upgraded from 0.2.0, and warned of the grant\n'
+    printf 'upgraded from %s, and kept the grant\n' "$version"
     exit
 fi
 
