@@ -392,6 +392,7 @@ async fn invalidated_at_the_gate(path: &str, body: &'static str) -> axum::http::
     node.keys.send_replace(Arc::default());
     // The write must see the new keys before it goes on. It may be refused at once.
     if let std::task::Poll::Ready(response) = futures_util::poll!(&mut write) {
+        assert_eq!(response.status(), 401, "{path} is answered while the disk holds it up");
         return response.status();
     }
     drop(gate);
