@@ -53,45 +53,47 @@ pub async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -
     joined(tokio::task::spawn_blocking(|| allow(work)).await).await
 }
 
-/// Like [`run`], once one of the `threads` is free.
-pub async fn run_limited<T: Send + 'static>(
-    threads: &Arc<Semaphore>,
-    work: impl FnOnce() -> T + Send + 'static,
-) -> T {
-    // The thread keeps the permit, since it goes on even if this future is dropped.
-    if let Ok(permit) = threads.clone().try_acquire_owned() {
-        return run(move || (work(), permit).0).await;
-    }
-    // Without a task of its own, a future that is not being polled would block the whole queue.
-    let (mut task, permit) = (JoinSet::new(), threads.clone().acquire_owned());
-    task.spawn(async move {
-        let permit = permit.await;
-        run(move || (work(), permit).0).await
-    });
-    joined(task.join_next().await.unwrap_or_else(|| unreachable!("the set has a task"))).await
-}
-
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Lets short jobs that arrive together share a blocking thread. Waking a thread for each would cost
-/// more than a read from the page cache.
-#[derive(Default)]
-pub struct Batcher {
+/// A limited number of blocking threads.
+pub struct Pool {
+    threads: Arc<Semaphore>,
     /// The latest batch, which is emptied when its thread starts.
     open: Mutex<Weak<Mutex<Vec<Job>>>>,
 }
 
-impl Batcher {
-    /// Like [`run_limited`], but `work` may have to wait for the other jobs of its batch.
-    pub async fn run<T: Send + 'static>(
+impl Pool {
+    /// Starts no thread until there is work.
+    #[must_use]
+    pub fn new(threads_max: usize) -> Self {
+        Self { threads: Semaphore::new(threads_max).into(), open: Mutex::default() }
+    }
+
+    /// Like [`run`], once one of the threads is free.
+    pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
+        // The thread keeps the permit, since it goes on even if this future is dropped.
+        if let Ok(permit) = self.threads.clone().try_acquire_owned() {
+            return run(move || (work(), permit).0).await;
+        }
+        // Without a task of its own, a future that is not being polled would block the whole queue.
+        let (mut task, permit) = (JoinSet::new(), self.threads.clone().acquire_owned());
+        task.spawn(async move {
+            let permit = permit.await;
+            run(move || (work(), permit).0).await
+        });
+        joined(task.join_next().await.unwrap_or_else(|| unreachable!("the set has a task"))).await
+    }
+
+    /// Like [`Self::run`], but jobs that arrive together share a thread, and so wait for each other.
+    /// Waking a thread for each would cost more than a read from the page cache.
+    pub async fn run_batched<T: Send + 'static>(
         &self,
-        threads: &Arc<Semaphore>,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
         let (sender, result) = oneshot::channel();
         let job = Box::new(move || drop(sender.send(catch_unwind(AssertUnwindSafe(work)))));
-        if let Err(job) = self.add(threads, job) {
-            run_limited(threads, job).await;
+        if let Err(job) = self.add(job) {
+            self.run(job).await;
         }
         match result.await {
             Ok(result) => result.unwrap_or_else(|panic| resume_unwind(panic)),
@@ -101,7 +103,7 @@ impl Batcher {
     }
 
     /// Returns `job` if no thread is free. Batches would then pile up jobs that nobody waits for.
-    fn add(&self, threads: &Arc<Semaphore>, job: Job) -> Result<(), Job> {
+    fn add(&self, job: Job) -> Result<(), Job> {
         let mut open = self.open.lock();
         if let Some(batch) = open.upgrade()
             && let mut jobs = batch.lock()
@@ -110,7 +112,7 @@ impl Batcher {
             jobs.push(job);
             return Ok(());
         }
-        let Ok(permit) = threads.clone().try_acquire_owned() else { return Err(job) };
+        let Ok(permit) = self.threads.clone().try_acquire_owned() else { return Err(job) };
         let batch = Arc::new(Mutex::new(vec![job]));
         *open = Arc::downgrade(&batch);
         drop(open);
@@ -202,14 +204,14 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn jobs_that_arrive_together_share_a_thread_but_not_a_panic() {
-        let shared = Arc::new((Batcher::default(), Arc::new(Semaphore::new(2))));
+        let pool = Arc::new(Pool::new(2));
         let count = 3 * BATCH_JOBS_MAX;
         // On the only worker, all tasks are ready before the first of them runs.
         let start = async move {
             let task = |number| {
-                let shared = shared.clone();
+                let pool = pool.clone();
                 let job = move || (assert_ne!(number, 1), may_wait(), std::thread::current().id());
-                tokio::spawn(async move { shared.0.run(&shared.1, job).await })
+                tokio::spawn(async move { pool.run_batched(job).await })
             };
             (0..count).map(task).collect::<Vec<_>>()
         };
@@ -224,11 +226,11 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_neglected_future_does_not_keep_its_turn() {
-        let threads = Arc::new(Semaphore::new(1));
-        let busy = threads.acquire().await;
-        let mut neglected = pin!(run_limited(&threads, || ()));
+        let pool = Pool::new(1);
+        let busy = pool.threads.acquire().await;
+        let mut neglected = pin!(pool.run(|| ()));
         assert!(neglected.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         drop(busy);
-        tokio::time::timeout(Duration::from_secs(60), run_limited(&threads, || ())).await.unwrap();
+        tokio::time::timeout(Duration::from_secs(60), pool.run(|| ())).await.unwrap();
     }
 }

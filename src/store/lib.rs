@@ -183,8 +183,7 @@ struct Shared {
     comparisons: Semaphore,
     read_only_comparisons: Semaphore,
     large_reads: LargeReads,
-    reading_threads: Arc<Semaphore>,
-    fast_reads: blocking::Batcher,
+    reading_threads: blocking::Pool,
 }
 
 /// A handle to this node's data. Cheap to clone.
@@ -259,8 +258,7 @@ impl Store {
             comparisons: Semaphore::new(write::COMPARISONS_MAX),
             read_only_comparisons: Semaphore::new(1),
             large_reads: LargeReads::default(),
-            reading_threads: Semaphore::new(settings.reading_threads_max).into(),
-            fast_reads: blocking::Batcher::default(),
+            reading_threads: blocking::Pool::new(settings.reading_threads_max),
             engine,
             clock,
             metrics,
@@ -367,9 +365,9 @@ impl Store {
         let (store, threads) = (self.clone(), &self.shared.reading_threads);
         let work = move || work(&store);
         if self.shared.engine.has_slow_reads() {
-            blocking::run_limited(threads, work).await
+            threads.run(work).await
         } else {
-            self.shared.fast_reads.run(threads, work).await
+            threads.run_batched(work).await
         }
     }
 }

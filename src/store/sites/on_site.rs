@@ -236,7 +236,7 @@ impl SiteSide<'_> {
         share: &Arc<Share>,
         differences: Vec<Difference>,
     ) -> Result<FollowResult, WriteError> {
-        let reads = Prefetch::of_merge(differences.iter().map(|difference| &difference.key));
+        let reads = || Prefetch::of_merge(differences.iter().map(|difference| &difference.key));
         self.store.prefetch(reads).await;
         let mut rest = differences.into_iter();
         let mut followed = FollowResult::default();

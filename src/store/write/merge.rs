@@ -136,8 +136,10 @@ impl Store {
         headers: Vec<HeaderOnly>,
         via: Via,
     ) -> Result<Applied, WriteError> {
-        let keys = records.iter().map(|(key, _)| key).chain(headers.iter().map(|(key, _)| key));
-        let reads = Prefetch::of_merge(keys);
+        let reads = || {
+            let keys = records.iter().map(|(key, _)| key);
+            Prefetch::of_merge(keys.chain(headers.iter().map(|(key, _)| key)))
+        };
         self.prefetch(reads).await;
         self.run(Some("merge"), move |batch| merge(batch, records, headers, &via)).await
     }

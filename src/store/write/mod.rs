@@ -86,7 +86,7 @@ impl Store {
             let action = |reply| Action::Write(write.clone(), reply);
             let result = {
                 let submit = pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at));
-                self.with_prefetch(Prefetch::of_write(&write), submit).await
+                self.with_prefetch(|| Prefetch::of_write(&write), submit).await
             };
             let (Err(WriteError::PatchNeedsWork), Change::Patch(change)) =
                 (&result, &mut write.change)
@@ -126,7 +126,7 @@ impl Store {
         let mut waiter = wait.map(|wait| Waiter::new(self, wait, conditions));
         let mut txn = Arc::new(txn);
         if txn.is_read_only() && txn.compares_values() && id.is_none() {
-            self.prefetch(Prefetch::of_txn(&txn)).await;
+            self.prefetch(|| Prefetch::of_txn(&txn)).await;
             return Box::pin(self.read_only_txn(txn, &on_values, waiter)).await;
         }
         let arrived_at = self.shared.clock.instant();
@@ -134,7 +134,7 @@ impl Store {
             let action = |reply| Action::Txn(txn.clone(), reply);
             let result = {
                 let submit = pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at));
-                self.with_prefetch(Prefetch::of_txn(&txn), submit).await
+                self.with_prefetch(|| Prefetch::of_txn(&txn), submit).await
             };
             match result {
                 Err(WriteError::PatchNeedsWork) => {

@@ -91,7 +91,7 @@ impl Store {
     /// afterwards, a later write could overtake it, and the writer would not see its backlog.
     pub(super) async fn with_prefetch<T>(
         &self,
-        reads: Vec<Prefetch>,
+        reads: impl FnOnce() -> Vec<Prefetch>,
         mut request: Pin<&mut impl Future<Output = T>>,
     ) -> T {
         tokio::select! {
@@ -102,10 +102,11 @@ impl Store {
     }
 
     /// Makes these reads side by side. Errors are left for the writer to find.
-    pub(crate) async fn prefetch(&self, mut reads: Vec<Prefetch>) {
+    pub(crate) async fn prefetch(&self, reads: impl FnOnce() -> Vec<Prefetch>) {
         if !self.shared.engine.has_slow_reads() {
             return;
         }
+        let mut reads = reads();
         if reads.len() <= INLINE_KEYS_MAX {
             reads.retain(|it| blocking::attempt(|| it.read(&self.shared)).is_none());
         }
