@@ -437,7 +437,7 @@ impl Node {
 
     /// The peak memory of the process, in bytes.
     pub fn memory_peak(&self) -> u64 {
-        self.memory("VmHWM:")
+        memory_bytes(self.pid(), "VmHWM:")
     }
 
     /// Returns the growth in peak memory, in bytes. Kernel accounting is approximate, so a later
@@ -448,15 +448,7 @@ impl Node {
 
     /// The current memory of the process, in bytes.
     pub fn memory_now(&self) -> u64 {
-        self.memory("VmRSS:")
-    }
-
-    fn memory(&self, field: &str) -> u64 {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid()));
-        let status = status.expect("its status");
-        let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("a field");
-        let kib = line.trim().strip_suffix(" kB").expect("in kB").trim();
-        kib.parse::<u64>().expect("a number") * 1024
+        memory_bytes(self.pid(), "VmRSS:")
     }
 
     /// Counts the open files whose path satisfies `counts`.
@@ -541,4 +533,12 @@ pub fn audited(data_dir: &Path, name: &str) -> Vec<Value> {
     let texts = files.iter().map(|path| fs::read_to_string(path).expect("text"));
     let read = |line: &str| serde_json::from_str(line).expect("JSON");
     texts.flat_map(|text| text.lines().map(read).collect::<Vec<_>>()).collect()
+}
+
+/// Reads one of a process's sizes, such as `VmRSS:`.
+pub fn memory_bytes(process: u32, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).expect("its status");
+    let line = status.lines().find_map(|line| line.strip_prefix(field)).expect("a field");
+    let kib = line.trim().strip_suffix(" kB").expect("in kB").trim();
+    kib.parse::<u64>().expect("a number") * 1024
 }

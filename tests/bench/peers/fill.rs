@@ -6,6 +6,7 @@ use rand::random_range;
 use serde_json::json;
 
 use super::figure::figure;
+use super::footprint::disk_bytes;
 use super::load::{self, Target};
 use super::rounds;
 use super::servers::OLD;
@@ -55,8 +56,7 @@ async fn fill(testbed: &Testbed, full: &Node) -> [f64; 3] {
     let cpu = (load::cpu(&both) - before) * 1e6;
     let traffic = new.client.metric("kvs_peer_bytes_total", &[]).await;
     new.stop().await;
-    let files = walkdir::WalkDir::new(new.place.data_dir()).into_iter();
-    let disk: u64 = files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum();
+    let disk = disk_bytes(&new.place.data_dir());
     std::fs::remove_dir_all(&new.place.dir).expect("it is removed");
     [cpu, disk as f64, traffic as f64]
 }

@@ -12,6 +12,7 @@ use super::figure::figure;
 use super::fill::order;
 use super::lines::Speaker;
 use super::servers::{self, Protocol, Server};
+use super::support::node::memory_bytes;
 use super::{consul, load};
 
 const DOCUMENTS: u64 = 200_000;
@@ -55,14 +56,8 @@ async fn for_each_key(server: &Server, reading: Option<u32>) {
     join_all((0..load::clients()).map(client)).await;
 }
 
-fn memory_bytes(process: u32, field: &str) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
-    let size = status.lines().find_map(|line| line.strip_prefix(field)?.strip_suffix("kB"));
-    size.expect("the field").trim().parse::<u64>().expect("a number") << 10
-}
-
 /// Counts allocated blocks, as `du` does.
-fn disk_bytes(dir: &Path) -> u64 {
+pub fn disk_bytes(dir: &Path) -> u64 {
     let files = walkdir::WalkDir::new(dir).into_iter();
     files.filter_map(|file| Some(file.ok()?.metadata().ok()?.blocks() * 512)).sum()
 }
