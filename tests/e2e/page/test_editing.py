@@ -20,11 +20,14 @@ def test_the_editor_fills_the_window_and_numbers_its_lines(page, node):
     node.put("/kv/long", "\n".join(["wide " * 100] + ["line"] * 999))
     page.goto(f"{node.url}/ui/#/keys/long?edit")
     area = page.get_by_role("textbox", name="Value")
+    expect(area).to_be_visible()
+    fits = "document.documentElement.scrollHeight <= innerHeight"
     for width, height in [(360, 700), (1280, 1200), (1280, 800)]:
         page.set_viewport_size({"width": width, "height": height})
+        # On a busy machine, a banner about a slow answer can come and go.
+        eventually("the editor fits the window", lambda: page.evaluate(fits))
         box = area.bounding_box()
         assert box["width"] > width - 200 and box["height"] > height - 400
-        assert page.evaluate("document.documentElement.scrollHeight <= innerHeight")
     check_accessible(page)
     numbers = page.locator(".numbered pre")
     assert numbers.inner_text().startswith("1\n2\n3\n")
