@@ -85,7 +85,10 @@ impl HubSide<'_> {
         site_clock: ClockReading,
         offers: Vec<Offer>,
     ) -> Result<Vec<PushResult>, WriteError> {
-        let reads = || Prefetch::of_merge(offers.iter().map(|offer| &offer.key));
+        let reads = || {
+            let allowed = offers.iter().filter(|offer| share.may_push(&offer.key, &offer.header));
+            Prefetch::of_merge(allowed.map(|offer| &offer.key))
+        };
         self.store.prefetch(reads).await;
         let job = self.store.run(Some("merge"), move |batch| {
             if batch.shared.admission.is_leaving() {

@@ -2,7 +2,8 @@
 
 use super::damage::Recording;
 use super::*;
-use kvs_core::model::Prefix;
+use kvs_core::model::{Prefix, Share, SiteScope};
+use kvs_core::proto::site::{Offer, PushResult};
 
 /// Small enough to cache, and too large for its record.
 const DOCUMENT: &[u8] = &[7; 400];
@@ -98,5 +99,20 @@ async fn on_a_slow_disk_the_writer_is_never_the_first_to_read_an_entry() {
         }
     }
     assert!(in_memory.len() > names.len());
+    opened.close();
+}
+
+/// The time of the refusal would tell a stolen site which of these keys are in use.
+#[tokio::test]
+async fn a_hub_reads_nothing_for_an_offer_outside_the_scope() {
+    let (engine, clock) = (Arc::new(Recording::default()), Fixed::new(START, 1));
+    let opened = Opened::new(engine.clone(), &clock);
+    let store = &opened.store;
+    let share = Share::new(NodeId::from_u128(2), SiteScope::new(Vec::new(), Vec::new()).unwrap());
+    let offer = Offer { key: key("secret"), header: foreign(START, 2, None).header, body: None };
+    let site_clock = (store.shared.now(), store.shared.clock.instant());
+    let results = store.hub().take_from_site(share.into(), 1 << 20, site_clock, vec![offer]).await;
+    assert!(matches!(results.unwrap()[..], [PushResult::Refused]));
+    assert!(engine.reads.lock().iter().all(|(_, key, _)| key[..] != b"secret"[..]));
     opened.close();
 }
