@@ -29,7 +29,8 @@ prepare_ci_tools() {
     export PATH="$kvs_tools/bin:$PATH:/usr/sbin:/sbin"
     install_optional nftables nft
     install_optional iproute2 ip
-    install_optional chromium chromium chromium-browser google-chrome
+    install_optional chromium-headless-shell chromium-headless-shell
+    install_optional chromium chromium-headless-shell chromium chromium-browser google-chrome
     install_optional golang-go go
     install_optional nodejs node
     install_optional npm npm

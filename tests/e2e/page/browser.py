@@ -10,12 +10,14 @@ from playwright.sync_api import expect, sync_playwright
 from rig import PATIENCE
 
 AXE = Path(sys.prefix, "node_modules/axe-core/axe.min.js")
+# The headless shell needs half the CPU time of the whole browser.
+PROGRAMS = ["chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"]
 expect.set_options(timeout=1000 * PATIENCE)
 
 
 @contextmanager
 def chromium(*arguments):
-    path = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])))
+    path = next(filter(None, map(shutil.which, PROGRAMS)))
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=path, args=list(arguments))
 
