@@ -3,6 +3,8 @@
 //!
 //! Beside local keys, etcd's reads are serializable, and beside strong keys, linearizable.
 
+use std::fs::File;
+use std::io::BufReader;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -80,12 +82,14 @@ async fn compare(name: &str, servers: &[Server], keys: &Arc<Keys>, workload: Wor
                 best.push((done.rate() as u64, *way, clients));
             }
         };
+        cache_files(server);
         server.turn(search).await;
         let (_, way, clients) = best.into_iter().max_by_key(|it| it.0).expect("there is a load");
         peaks.push((server, way, clients, Vec::new()));
     }
     for _ in 0..rounds() {
         for (server, way, clients, rates) in &mut peaks {
+            cache_files(server);
             rates.push(server.turn(measure(server, *way, keys, workload, *clients)).await.rate());
         }
         peaks.reverse();
@@ -102,6 +106,19 @@ async fn compare(name: &str, servers: &[Server], keys: &Arc<Keys>, workload: Wor
                 &format!("{name} / {}", server.name),
                 ours.iter().zip(rates).map(|(a, b)| a / b),
             );
+        }
+    }
+}
+
+/// Brings a server's files into the page cache. Some virtual machines evict idle pages even though
+/// they have memory to spare, which would favour the server that was filled last.
+fn cache_files(server: &Server) {
+    let entries = server.dirs.iter().flat_map(walkdir::WalkDir::new).flatten();
+    for entry in entries.filter(|entry| entry.file_type().is_file()) {
+        // A compaction may have deleted it.
+        if let Ok(file) = File::open(entry.path()) {
+            let mut file = BufReader::with_capacity(1 << 20, file);
+            std::io::copy(&mut file, &mut std::io::sink()).expect("it is read");
         }
     }
 }
