@@ -356,6 +356,7 @@ class Round:
         self.check_holds()
 
 
+@pytest.mark.long
 def test_counters_locks_and_caches_under_generated_faults(nodes, start):
     chance, tally, recoveries = random.Random(SEED), Counter(), []
     with ExitStack() as stack:

@@ -70,6 +70,7 @@ def test_rotate_token_key_ends_old_tokens_and_overwrite_undoes_a_change_by_hand(
 
 
 @pytest.mark.parametrize("file", ["keys/ops.pub.pem", "deployment.json"])
+@pytest.mark.long
 def test_an_interrupted_step_is_told_from_a_change_by_hand(world, file):
     host, _ = world.install(2)
     leaked = world.token()
@@ -114,6 +115,7 @@ def test_a_link_in_a_backup_sends_no_file_to_a_host(world):
     ended.was_refused("not an intact backup")
 
 
+@pytest.mark.long
 def test_an_old_copy_does_not_let_a_stolen_member_back_in(world):
     *others, thief = hosts = world.install(3)
     shutil.copytree(world.keys, world.work / "older-keys")
@@ -154,6 +156,7 @@ def test_a_thief_can_neither_plant_a_key_nor_block_the_lockout(world):
     others[0].put("strong/after", "theft")
 
 
+@pytest.mark.long
 def test_a_drill_needs_its_own_keys_and_leaves_production_alone(world):
     (production,) = world.install(1)
     production.put("app/value", "kept")
@@ -243,6 +246,7 @@ def test_up_fails_while_the_votes_are_lost(world):
     assert all(host.is_active() for host in emptied)
 
 
+@pytest.mark.long
 def test_a_dead_quorum_blocks_no_renewal_lockout_or_repair(world):
     survivor, *dead = hosts = world.install(3)
     survivor.put("strong/value", "kept")
@@ -371,6 +375,7 @@ def return_of(site):
     return eventually("the site syncs, or refuses its hub", outcome) == "synced"
 
 
+@pytest.mark.long
 def test_an_absent_site_returns_after_a_routine_rotation(world):
     (hub,) = world.install(1)
     site = add_absent_site(world, hub)
@@ -384,6 +389,7 @@ def test_an_absent_site_returns_after_a_routine_rotation(world):
 
 
 @pytest.mark.parametrize("theft", [True, False], ids=["after a theft", "forced"])
+@pytest.mark.long
 def test_an_absent_site_stays_out_if_the_old_ca_is_not_trusted(world, theft):
     hub, *stolen = world.install(2 if theft else 1)
     site = add_absent_site(world, hub)
@@ -440,6 +446,7 @@ def test_certificates_name_the_balancer(world):
     world.run("curl", "-fsS", *options, "https://kvs.example.com:8080/health/ready").succeeded()
 
 
+@pytest.mark.long
 def test_of_two_operators_at_most_one_proceeds(world):
     hosts = world.install(3)
     shutil.copytree(world.keys, world.work / "second-keys")
@@ -463,6 +470,7 @@ def test_of_two_operators_at_most_one_proceeds(world):
     world.check_nothing_was_revived()
 
 
+@pytest.mark.long
 def test_a_killed_command_blocks_no_rerun(world):
     hosts = world.install(2)
     last = hosts[-1].address
@@ -477,6 +485,7 @@ def test_a_killed_command_blocks_no_rerun(world):
     world.check_nothing_was_revived()
 
 
+@pytest.mark.long
 def test_a_host_that_was_off_during_rotations_catches_up(world):
     first, _, late = world.install(3)
     old = world.token()
@@ -513,6 +522,7 @@ def test_a_rotation_lists_what_a_thief_has_left(world):
     assert "save a copy" in output and "save a copy" not in world.must("up")
 
 
+@pytest.mark.long
 def test_a_revocation_reaches_every_member_that_it_can(world):
     stuck, healthy = hosts = world.install(2)
     shutil.copytree(world.keys, world.work / "older-keys")
@@ -551,6 +561,7 @@ def test_a_certificate_keeps_its_names_until_they_are_dropped(world):
     assert f"not {host.address}" in host.kvs("get", "app/by").output
 
 
+@pytest.mark.long
 def test_a_move_that_is_rolled_back_leaves_https_working(world):
     hosts = world.install(2)
     # The hosts have no route to each other's new address.
@@ -583,6 +594,7 @@ def test_a_dead_voter_is_replaced_with_two_commands(world, removes_first):
     eventually("status finds nothing wrong", lambda: world.cluster("status").status == 0)
 
 
+@pytest.mark.long
 def test_the_runbook_replaces_lost_keys_although_a_login_script_prints(world):
     hosts = world.install(3)
     hosts[0].put("strong/value", "kept")
