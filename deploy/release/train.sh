@@ -84,6 +84,7 @@ mix() {
 KVS_TOKEN=$("$bin" token new --key tokens/training.key --sub training --scope admin --expires 1d 2>/dev/null)
 export KVS_TOKEN
 value="{\"count\":1,\"text\":\"$(head -c 60 /dev/urandom | base64 -w 0)\"}"
+document="[$value$(for _ in {1..9}; do printf ,%s "$value"; done)]"
 seq 20000 >large
 
 printf 'training: one node\n'
@@ -95,7 +96,7 @@ for _ in {1..10}; do
     send n1 PUT "/kv/app/$all" "$value" application/octet-stream
     send n1 GET "/kv/app/$all"
 done
-send n1 PUT "/kv/documents/$all" "$(head -c 750 /dev/urandom | base64 -w 0)" text/plain
+send n1 PUT "/kv/documents/$all" "$document"
 send n1 GET "/kv/documents/$all"
 send n1 PUT "/kv/files/$few" @large text/plain
 send n1 GET "/kv/files/$few"
@@ -122,12 +123,16 @@ printf 'training: three members\n'
 for node in n1 n2 n3; do
     send "$node" PUT "/kv/app/$all" "$value"
     send "$node" GET "/kv/app/$all"
+    # n3 has restarted, so it reads these from its files.
+    send "$node" GET "/kv/documents/$all"
     mix "$node" "mixed/$node/$some"
     mix "$node" "strong/$node/$some"
     send "$node" GET "/scan/app?values=true&limit=${few}0"
     send "$node" PUT "/kv/strong/listed/$few" "$value"
     # curl does not send the part after the #.
     send "$node" GET "/scan/strong/listed?values=true&consistency=quorum#$some"
+    send "$node" GET "/scan/documents?values=true&limit=50#$some"
+    send "$node" GET "/v1/kv/strong/listed/?recurse#$some"
     send "$node" GET "/ls/app?limit=${few}0"
     send "$node" GET "/history/app/$some"
     send "$node" POST "/txn#$some" "{\"success\":[{\"put\":{\"key\":\"$node\",\"data\":$value}}]}"
