@@ -46,7 +46,8 @@ def main():
     plots = defaultdict(lambda: defaultdict(list))
     for row in (HERE / "points.tsv").read_text().splitlines():
         _, plot, line, x, y = row.split("\t")
-        plots[plot][line].append((float(x), float(y)))
+        if line in COLOURS:
+            plots[plot][line].append((float(x), float(y)))
 
     figure, axes = grid(plots, [name for name in plots if "YCSB" in name], 2, sharey=True)
     for axis in axes:

@@ -2,6 +2,9 @@
 //! three nodes, with more and more clients. A record is one document of 1 kB.
 //!
 //! Beside local keys, etcd's reads are serializable, and beside strong keys, linearizable.
+//!
+//! Each round begins with the server's files in the page cache. kvs and its previous release are also
+//! compared with their files evicted. etcd is not, because it maps its file, which keeps it cached.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -9,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use rustix::fs::{Advice, fadvise};
 
 use super::figure::{figure, point, spread};
 use super::lines::{Connections, Speaker};
@@ -82,14 +86,31 @@ async fn compare(name: &str, servers: &[Server], keys: &Arc<Keys>, workload: Wor
                 best.push((done.rate() as u64, *way, clients));
             }
         };
-        cache_files(server);
+        files(server).for_each(cache);
         server.turn(search).await;
         let (_, way, clients) = best.into_iter().max_by_key(|it| it.0).expect("there is a load");
-        peaks.push((server, way, clients, Vec::new()));
+        peaks.push((server, way, clients));
     }
+    compare_peaks(name, &peaks, keys, workload, cache).await;
+    peaks.retain(|(server, ..)| server.is_ours());
+    if peaks.len() > 1 && keys.prefix.is_empty() {
+        compare_peaks(&format!("{name}, cold page cache"), &peaks, keys, workload, evict).await;
+    }
+}
+
+/// Before each round, calls `prepare` for each of the server's files.
+async fn compare_peaks(
+    name: &str,
+    peaks: &[(&Server, Connections, u32)],
+    keys: &Arc<Keys>,
+    workload: Workload,
+    prepare: fn(File),
+) {
+    let mut peaks =
+        Vec::from_iter(peaks.iter().map(|&(server, way, clients)| (server, way, clients, vec![])));
     for _ in 0..rounds() {
         for (server, way, clients, rates) in &mut peaks {
-            cache_files(server);
+            files(server).for_each(prepare);
             rates.push(server.turn(measure(server, *way, keys, workload, *clients)).await.rate());
         }
         peaks.reverse();
@@ -110,17 +131,21 @@ async fn compare(name: &str, servers: &[Server], keys: &Arc<Keys>, workload: Wor
     }
 }
 
-/// Brings a server's files into the page cache. Some virtual machines evict idle pages even though
-/// they have memory to spare, which would favour the server that was filled last.
-fn cache_files(server: &Server) {
+fn files(server: &Server) -> impl Iterator<Item = File> {
     let entries = server.dirs.iter().flat_map(walkdir::WalkDir::new).flatten();
-    for entry in entries.filter(|entry| entry.file_type().is_file()) {
-        // A compaction may have deleted it.
-        if let Ok(file) = File::open(entry.path()) {
-            let mut file = BufReader::with_capacity(1 << 20, file);
-            std::io::copy(&mut file, &mut std::io::sink()).expect("it is read");
-        }
-    }
+    // A compaction may delete a file before it is opened.
+    entries.filter(|it| it.file_type().is_file()).filter_map(|it| File::open(it.path()).ok())
+}
+
+/// Some virtual machines evict idle pages even though they have memory to spare, which would favour
+/// the server that was filled last.
+fn cache(file: File) {
+    let mut file = BufReader::with_capacity(1 << 20, file);
+    std::io::copy(&mut file, &mut std::io::sink()).expect("it is read");
+}
+
+fn evict(file: File) {
+    fadvise(file, 0, None, Advice::DontNeed).expect("it is evicted");
 }
 
 async fn fill(server: &Server, keys: &Keys) {
