@@ -63,17 +63,23 @@ pub async fn latency() {
     print_latencies("on loopback", &start(Duration::ZERO, KEYS).await).await;
     print_latencies("with round trips of 10 ms", &start(ONE_WAY, KEYS).await).await;
 
+    // kvs forwards a write to the node that last wrote its key, which may be the one that is killed.
+    compare_pauses("Pause after a voter is killed", 1).await;
+    compare_pauses("Pause after a voter is killed, with shared keys", FEW_KEYS).await;
+}
+
+async fn compare_pauses(name: &str, keys: u64) {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for _ in 0..rounds() {
         for server in start(Duration::ZERO, FEW_KEYS).await {
             let pauses = if server.name == KVS { &mut ours } else { &mut theirs };
-            pauses.push(pause_after_kill(&server).await.as_secs_f64() * 1e3);
+            pauses.push(pause_after_kill(&server, keys).await.as_secs_f64() * 1e3);
         }
     }
-    println!("Longest pause after a kill, ms\n  kvs  {ours:.0?}\n  etcd {theirs:.0?}");
+    println!("{name}, ms\n  kvs  {ours:.0?}\n  etcd {theirs:.0?}");
     if !theirs.is_empty() {
         let typical = spread(&theirs).0;
-        figure("Pause after a voter is killed / etcd", ours.iter().map(|pause| pause / typical));
+        figure(&format!("{name} / etcd"), ours.iter().map(|pause| pause / typical));
     }
 }
 
@@ -127,8 +133,8 @@ async fn print_latencies(place: &str, servers: &[Server]) {
 }
 
 /// Kills a voter, or etcd's leader, and returns the longest time between two writes of a client of
-/// another node.
-async fn pause_after_kill(server: &Server) -> Duration {
+/// another node. The client chooses at random among this many `keys`.
+async fn pause_after_kill(server: &Server, keys: u64) -> Duration {
     let mut victim = 0;
     while server.protocol == Protocol::Etcd && !Speaker::open(server, victim).await.leads().await {
         victim += 1;
@@ -138,7 +144,8 @@ async fn pause_after_kill(server: &Server) -> Duration {
         let (began, mut last) = (Instant::now(), Instant::now());
         let mut longest = Duration::ZERO;
         while last < began + AFTER_KILL {
-            match timeout(PATIENCE, speaker.put("strong/pause")).await {
+            let key = format!("strong/k/{}", rand::random_range(0..keys));
+            match timeout(PATIENCE, speaker.put(&key)).await {
                 Ok(true) => {
                     longest = longest.max(std::mem::replace(&mut last, Instant::now()).elapsed())
                 }
