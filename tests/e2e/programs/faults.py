@@ -95,6 +95,7 @@ class Proxy:
         self.upload_bytes_per_second = float("inf")
         self.requests = []
         self.connections = []
+        self.is_stopped = False
         # The first socket keeps the port, so that no other test gets it after `stop`.
         self.sockets = socket.socket(), socket.socket()
         port = 0
@@ -119,10 +120,13 @@ class Proxy:
 
     def serve(self, connection):
         with connection, suppress(ConnectionError, HTTPException):
-            Exchange(connection, None, self)
+            # `stop` misses a connection that has been accepted, but is not in the list yet.
+            if not self.is_stopped:
+                Exchange(connection, None, self)
 
     def stop(self, but=None):
         """Refuses new connections, and closes the others."""
+        self.is_stopped = True
         with suppress(OSError):
             self.sockets[1].shutdown(socket.SHUT_RDWR)
         self.hang_up(but)
