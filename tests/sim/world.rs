@@ -578,13 +578,15 @@ impl World {
     }
 
     pub fn describe(&self) -> String {
+        let name = |node: &Node| Some((node.up.as_ref()?.identity.node, node.name.clone()));
+        let names: BTreeMap<_, _> = self.nodes.iter().filter_map(name).collect();
         let describe = |node: &Node| match &node.up {
             Some(up) => {
                 let (counts, syncing) = (up.store.counts(), *up.syncing.borrow());
-                let sees: Vec<_> = self.up().map(|other| up.sees(other.identity.node)).collect();
-                let peers = up.peers.borrow().clone();
+                let sees: Vec<_> = names.iter().map(|(id, name)| (name, up.sees(*id))).collect();
+                let peers = up.peers.borrow();
                 let errors: Vec<_> =
-                    peers.values().map(|peer| (peer.reach, peer.error.clone())).collect();
+                    peers.iter().map(|(id, it)| (names.get(id), it.reach, &it.error)).collect();
                 format!(
                     "node {}: {counts:?}, syncing: {syncing}, waits for {:?}, sees {sees:?}, \
                      errors {errors:?}, high {:?}",
