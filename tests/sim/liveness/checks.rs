@@ -120,11 +120,12 @@ impl Run {
     /// Requires that a member which passes a health check serves what that check stands for.
     pub(super) async fn check_health_checks(&mut self, key: &str) {
         const READABLE: &str = "/health/readable";
+        const STRONG: &str = "/health/strong";
         let (key, list) = (format!("/kv/{key}"), "/scan/strong/probes?consistency=quorum");
         let checks: [(_, &[_]); 3] = [
             (READABLE, &[("GET", "/scan/local"), ("GET", "/ls/local")]),
             ("/health/ready", &[("PUT", "/kv/local/a"), ("GET", "/scan/local")]),
-            ("/health/strong", &[("PUT", &key), ("GET", &key), ("GET", list)]),
+            (STRONG, &[("PUT", &key), ("GET", &key), ("GET", list)]),
         ];
         let timeout = self.world.common.config.quorum.timeout;
         let is_shared = self.faults.range(..self.voters).count() > self.voters / 2;
@@ -136,7 +137,10 @@ impl Run {
                     let is_slow = it.round_fits(timeout) == Some(false);
                     it.comes_and_goes() || *it == Fault::Frozen || (is_slow && check != READABLE)
                 };
-                if self.faults.iter().any(|(at, it)| (is_shared || *at == slot) && is_excused(it)) {
+                // Without a link to the core, each strong request has to go through a sick member.
+                let needs_sick = is_shared || (check == STRONG && self.is_cut_from_core(slot));
+                if self.faults.iter().any(|(at, it)| (needs_sick || *at == slot) && is_excused(it))
+                {
                     continue;
                 }
                 let health = self.send(slot, "GET", check, "").await;

@@ -123,6 +123,10 @@ impl Fault {
     }
 }
 
+fn has(mask: u32, slot: usize) -> bool {
+    mask >> slot & 1 == 1
+}
+
 impl Run {
     pub(super) fn inject(&mut self, slot: usize, fault: Fault) {
         self.world.report(format!("node {slot} has {fault:?} from now on"));
@@ -150,7 +154,6 @@ impl Run {
             Fault::Frozen => network.set_paused(slot, true),
             Fault::Off | Fault::Crashing { .. } => self.crash(slot),
             Fault::Cut { to, from } => {
-                let has = |mask: u32, other: usize| mask >> other & 1 == 1;
                 network.cut(
                     self.world
                         .ways(|a, b| (a == slot && has(to, b)) || (b == slot && has(from, a))),
@@ -170,6 +173,12 @@ impl Run {
                 network.relocate(slot, Location { rate, ..Location::default() });
             }
         }
+    }
+
+    /// Whether a member has no link to any voter of the core that works in both directions.
+    pub(super) fn is_cut_from_core(&self, slot: usize) -> bool {
+        let Some(Fault::Cut { to, from }) = self.faults.get(&slot) else { return false };
+        self.core().into_iter().filter(|other| *other < self.voters).all(|it| has(to | from, it))
     }
 
     pub(super) fn crash(&mut self, slot: usize) {

@@ -432,9 +432,11 @@ fn a_fast_voter_does_not_interrupt_a_slow_majority() {
     });
 }
 
+/// A seed that founds a cluster of five voters.
+const FIVE_VOTERS: u64 = 2_549_410_142;
+
 /// Node 0 reaches just two of the other four voters, and one of those is slow.
 fn play_detour(fault: Fault) {
-    const FIVE_VOTERS: u64 = 2_549_410_142;
     in_virtual_time(1, async {
         let mut run = Run::found(FIVE_VOTERS).await;
         assert_eq!(run.voters, 5);
@@ -458,6 +460,24 @@ fn a_voter_takes_a_detour_around_a_slow_disk() {
 #[test]
 fn a_voter_takes_a_detour_around_a_slow_link() {
     play_detour(Fault::Far(3 * SECOND));
+}
+
+#[test]
+fn a_member_that_reaches_one_voter_is_healthy_while_that_voter_runs() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(FIVE_VOTERS).await;
+        run.inject(0, Fault::Cut { to: 0b11100, from: 0b11100 });
+        for _ in 0..2 {
+            run.pass(GRACE).await;
+            run.demand_at_once(0, "GET", "/health/strong").await;
+            run.demand_at_once(0, "PUT", "/kv/strong/probes/0").await;
+            // A crash ends no connection, so the voter may have had the next write decided.
+            run.crash(1);
+            assert_eq!(run.send(0, "PUT", "/kv/strong/probes/0", "new").await.status, 504);
+            assert_eq!(run.send(0, "GET", "/health/strong", "").await.status, 503);
+            run.start_at(1, Duration::ZERO);
+        }
+    });
 }
 
 #[test]
