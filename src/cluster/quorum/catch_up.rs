@@ -42,8 +42,9 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 /// The registers that this node has to fetch from one peer.
 #[derive(Default)]
 pub(super) struct Wanted {
-    /// A register stays here until its state has arrived. The latest to be needed is last.
-    registers: Mutex<Vec<Register>>,
+    /// A register stays here until its state has arrived, with the ballot that the peer has last
+    /// named for it. The latest to be needed is last.
+    registers: Mutex<Vec<(Register, Ballot)>>,
     running: Mutex<BTreeSet<Register>>,
     /// When the latest states arrived.
     arrivals: Mutex<VecDeque<Instant>>,
@@ -51,19 +52,19 @@ pub(super) struct Wanted {
 }
 
 impl Wanted {
-    fn add(&self, register: Register) {
+    fn add(&self, register: Register, ballot: Ballot) {
         let mut registers = self.registers.lock();
-        registers.retain(|it| *it != register);
-        registers.push(register);
+        registers.retain(|(it, _)| *it != register);
+        registers.push((register, ballot));
         self.changed.notify_one();
     }
 
     fn remove(&self, register: Register) {
-        self.registers.lock().retain(|it| *it != register);
+        self.registers.lock().retain(|(it, _)| *it != register);
     }
 
-    fn contains(&self, register: Register) -> bool {
-        self.registers.lock().contains(&register)
+    fn ballot(&self, register: Register) -> Option<Ballot> {
+        self.registers.lock().iter().find(|(it, _)| *it == register).map(|(_, ballot)| *ballot)
     }
 
     fn note_arrival(&self, now: Instant) {
@@ -81,7 +82,7 @@ impl Wanted {
         if running.len() >= most.min(CATCH_UPS_MIN + 2 * arrived) {
             return None;
         }
-        self.registers.lock().iter().copied().rfind(|register| running.insert(*register))
+        self.registers.lock().iter().map(|(register, _)| *register).rfind(|it| running.insert(*it))
     }
 }
 
@@ -160,13 +161,18 @@ impl QuorumShared {
     pub(super) fn catch_up_with(&self, peer: &Peer, register: Register, ballot: Ballot) {
         // The accept with that ballot may have arrived in the meantime.
         if self.accepted_ballot(register) < Some(ballot) {
-            peer.wanted.add(register);
+            peer.wanted.add(register, ballot);
         }
     }
 
     /// Whether this node is waiting for a state of `register`.
     pub(super) fn is_catching_up(&self, register: Register) -> bool {
-        self.peers.lock().iter().any(|peer| peer.wanted.contains(register))
+        self.missed_ballot(register).is_some()
+    }
+
+    /// Returns the newest ballot of the states of `register` that this node is waiting for.
+    pub(super) fn missed_ballot(&self, register: Register) -> Option<Ballot> {
+        self.peers.lock().iter().filter_map(|peer| peer.wanted.ballot(register)).max()
     }
 
     pub(super) fn accepted_ballot(&self, register: Register) -> Option<Ballot> {
@@ -228,7 +234,7 @@ impl QuorumShared {
         register: Register,
     ) -> Result<(), ChannelError> {
         let (config, staged) = (view.config_id, self.staging.open(view.config_id, register));
-        let is_wanted = || peer.wanted.contains(register);
+        let is_wanted = || peer.wanted.ballot(register).is_some();
         while self.store.votes().view() == *view {
             if is_wanted() {
                 tokio::select! {

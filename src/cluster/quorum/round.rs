@@ -25,7 +25,7 @@ use super::messages::{Rpc, RpcReply};
 use super::route::ATTEMPTS_PER_TIMEOUT_MIN;
 use super::{POLL_EVERY, Peer, QuorumError, QuorumShared};
 use kvs_core::proto::quorum::{
-    Ballot, Base, Proposer, ProposerStep, Register, RequestKind, Situation, VoterConfig,
+    Ballot, Base, Proposer, ProposerStep, Register, RequestKind, Situation, Vote, VoterConfig,
     VoterReply, VoterRequest,
 };
 use kvs_store::{
@@ -247,8 +247,18 @@ impl Round {
         own.chain(self.forwarded.iter().map(|pending| &pending.batch))
     }
 
+    /// Returns this node's vote and the number of writes that its replica has seen. The promise is
+    /// raised to any ballot that the node was too far behind to accept, so it shows who is proposing.
+    fn latest_known(&self, config: &VoterConfig) -> (Vote, u64) {
+        let (mut vote, seen) = self.shared.store.votes().vote(config, self.register);
+        // Rounds and seats mean something else in another epoch.
+        let missed = self.shared.missed_ballot(self.register).filter(|it| config.has_made(*it));
+        vote.promised = missed.into_iter().fold(vote.promised, Ord::max);
+        (vote, seen)
+    }
+
     fn situation(&self, view: &QuorumView, time: Option<&VoterTime>) -> Situation {
-        let (vote, seen) = self.shared.store.votes().vote(&view.config, self.register);
+        let (vote, seen) = self.latest_known(&view.config);
         let may_expire =
             time.is_none_or(|time| vote.head.ends.is_some_and(|at| at <= time.earliest));
         Situation {
@@ -294,7 +304,7 @@ impl Round {
         let (shared, config) = (&self.shared, &view.config);
         let seat = config.seat(proposer.channel.id);
         let began = shared.clock.instant();
-        let (mut last, mut moved_at) = (shared.store.votes().vote(config, self.register), began);
+        let (mut last, mut moved_at) = (self.latest_known(config), began);
         loop {
             // The patience grows if the disks turn out to be slow.
             let patience = shared.survey(view).patience_with_proposer();
@@ -303,7 +313,7 @@ impl Round {
                 return;
             }
             sleep_until(limit.min(now + POLL_EVERY)).await;
-            let state @ (vote, _) = shared.store.votes().vote(config, self.register);
+            let state @ (vote, _) = self.latest_known(config);
             if state != last && Some(vote.promised.seat) == seat {
                 (last, moved_at) = (state, shared.clock.instant());
             }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use kvs_core::model::{ContentType, Key};
+use kvs_core::proto::quorum::Vote;
 use kvs_store::{Change, Lifetime, Write};
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -65,10 +66,10 @@ impl Run {
         self.pass(3 * SECOND).await;
 
         let deadline = Instant::now() + CATCH_UP_MAX;
-        let written = self.voted(writer);
+        let written = self.vote(writer).head.count();
         loop {
             self.use_each_member(others).await;
-            if self.voted(away) > written {
+            if self.vote(away).head.count() > written {
                 break;
             } else if Instant::now() > deadline {
                 self.violated(&format!("node {away} does not catch up"));
@@ -112,11 +113,11 @@ impl Run {
         }
     }
 
-    /// Returns the number of writes in a voter's vote for the large register.
-    fn voted(&self, slot: usize) -> u64 {
+    /// Returns a voter's vote for the large register.
+    fn vote(&self, slot: usize) -> Vote {
         let votes = self.up(slot).store.votes();
         let (config, key) = (votes.view().config, Key::parse(COUNTER).expect("a key"));
-        votes.vote(&config, config.register(&key)).0.head.count()
+        votes.vote(&config, config.register(&key)).0
     }
 
     async fn use_each_member(&mut self, others: &[String]) {
@@ -154,5 +155,26 @@ fn voters_on_lossy_links_do_not_keep_interrupting_each_other() {
         let absence =
             Absence { uuids: 50, values: (500, 2_000), misses_all: true, kbit: 500, loss: 0.03 };
         run.check_catch_up(absence, &keys).await;
+    });
+}
+
+#[test]
+fn a_voter_that_is_catching_up_forwards_to_the_proposer_and_not_to_the_nearest_voter() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        run.stop_clients();
+        let absence =
+            Absence { uuids: 0, values: (4, 500_000), misses_all: true, kbit: 1_000, loss: 0.0 };
+        run.world.take_down(0);
+        run.fill_register(2, absence).await;
+        run.spread_out(absence);
+        run.start_at(0, Duration::ZERO);
+        run.pass(3 * SECOND).await;
+        let path = format!("/kv/{COUNTER}");
+        run.demand_at_once(2, "PUT", &path).await;
+        run.pass(SECOND).await;
+        run.demand_at_once(0, "PUT", &path).await;
+        assert_eq!(run.vote(0).accepted, None, "node 0 has caught up too soon");
+        assert_eq!(run.vote(2).promised.seat, 2, "another voter has taken over");
     });
 }
