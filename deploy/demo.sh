@@ -286,7 +286,7 @@ strong_step() {
     for i in 1 2 3; do wait_for all_vote "$i" || fail "node $i does not see all voters"; done
     at 1 put strong/demo/stage green >/dev/null || fail "the strong value could not be written"
     race strong/demo/stage 1 2 3
-    say "A majority of the nodes decided each swap. There is no leader, so losing a node causes no pause:"
+    say "A majority of the nodes decided each swap. There is no leader, so losing a node needs no election:"
     show "deploy/local.sh kill 1"
     cluster kill 1 >/dev/null
     race strong/demo/stage 2 3
