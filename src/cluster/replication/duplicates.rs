@@ -6,6 +6,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::sleep;
 
@@ -17,6 +18,8 @@ use kvs_core::model::{Member, NodeId, Timestamp};
 
 /// How many processes are remembered.
 const PROCESSES_MAX: usize = 1024;
+/// For how long after its start a member may be overruled. Both processes can vote in the meantime.
+const JUST_STARTED: Duration = Duration::from_secs(10);
 
 /// The processes that this one has been connected to, by their ids and starts, in that order.
 #[derive(Default)]
@@ -87,4 +90,19 @@ pub(super) fn send_away(shared: &Shared, second: &dyn Link, first: &Member) {
     tracing::warn!("refusing a second {name} at {gossip}: {name} is running at {}", first.gossip);
     shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
     second.close(Closed::Duplicate);
+}
+
+/// Has this process exit, because the member `judge` is connected to another one with its name.
+pub(super) fn obey(shared: &Shared, judge: &Member) {
+    // A member that has just started cannot tell which of the two came first. One that has known this
+    // process for longer can, and gets some time to send the other away.
+    let (uptime, now) = (shared.clock.now().distance(judge.started_at), shared.clock.instant());
+    let is_older =
+        |it: &Arc<PeerConnection>| it.peer().id != judge.id && now - it.opened_at > uptime;
+    if uptime < JUST_STARTED && shared.connections().live().any(is_older) {
+        let (peer, name) = (&judge.name, &shared.me.name);
+        tracing::warn!("{peer} has just started, and has met another {name} before this one");
+    } else {
+        shared.is_duplicate.cancel();
+    }
 }

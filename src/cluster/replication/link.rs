@@ -11,7 +11,7 @@ use super::connection::PeerConnection;
 use super::pacer::Liveness;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
-use super::{log_panic, push, schedule, session, system};
+use super::{duplicates, log_panic, push, schedule, session, system};
 use crate::peer::{Closed, PeerError, Stream, StreamKind};
 use crate::quorum::QuorumLink;
 use kvs_core::proto::reconcile::SessionError;
@@ -44,7 +44,7 @@ async fn serve_streams(
     loop {
         let (kind, stream) = match connection.link.accept().await {
             Ok(accepted) => accepted,
-            Err(Closed::Duplicate) => return shared.is_duplicate.cancel(),
+            Err(Closed::Duplicate) => return duplicates::obey(shared, connection.peer()),
             Err(Closed::Lost | Closed::ShuttingDown) => return,
         };
         streams.spawn(serve(shared.clone(), connection.clone(), quorum.clone(), kind, stream));

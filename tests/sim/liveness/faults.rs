@@ -190,13 +190,13 @@ impl Run {
     }
 
     /// Gives the spare machine a member's name, and a copy of its disk or an empty one.
-    pub(super) fn duplicate(&mut self, slot: usize) {
+    pub(super) fn duplicate(&mut self, slot: usize, is_copy: bool) {
         self.world.report(format!("node {} is a duplicate of node {slot}", self.spare()));
         self.count("Duplicate");
         let spare = self.spare();
         let host = self.world.nodes[spare].disk.host.clone();
         self.world.nodes[spare].name = self.world.nodes[slot].name.clone();
-        if self.rng.random() {
+        if is_copy {
             self.world.nodes[spare].disk = Arc::new(self.world.nodes[slot].disk.copy(host));
         }
         self.start_at(spare, Duration::ZERO);

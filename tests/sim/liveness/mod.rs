@@ -23,6 +23,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvs_cluster::site::SiteChange;
+use kvs_core::model::member::Reach;
 use kvs_core::model::{CaHash, Prefix, SiteKey};
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
@@ -252,7 +253,8 @@ impl Run {
         let chosen = *pick(&mut self.rng, &core);
         let has_duplicate = self.rng.random_bool(0.2);
         if has_duplicate {
-            self.duplicate(chosen);
+            let is_copy = self.rng.random();
+            self.duplicate(chosen, is_copy);
         }
         if self.rng.random_bool(0.2) {
             self.rotate_gossip_key();
@@ -477,6 +479,51 @@ fn a_member_that_reaches_one_voter_is_healthy_while_that_voter_runs() {
             assert_eq!(run.send(0, "GET", "/health/strong", "").await.status, 503);
             run.start_at(1, Duration::ZERO);
         }
+    });
+}
+
+/// Node 0 restarts, meets a duplicate of node 1 first, and rejects the original. Also returns the cut
+/// that keeps the duplicate from the other members.
+async fn meet_duplicate_first(is_copy: bool) -> (Run, u64) {
+    let mut run = Run::found(1).await;
+    run.pass(10 * SECOND).await;
+    let cut = |is_cut: &dyn Fn(usize, usize) -> bool| {
+        run.world.network().cut(run.world.ways(|a, b| is_cut(a, b) || is_cut(b, a)))
+    };
+    let from_original = cut(&|a, b| (a, b) == (0, 1));
+    let from_others = cut(&|a, b| a == run.spare() && b != 0);
+    run.crash(0);
+    run.start_at(0, Duration::ZERO);
+    run.duplicate(1, is_copy);
+    run.pass(2 * SECOND).await;
+    run.world.network().uncut(from_original);
+    let refusals =
+        |run: &Run| run.up(0).metrics.peer_refused.get_or_create(&[("reason", "name")]).get();
+    run.until("the original is rejected", |run| (refusals(run) == 0).then(String::new)).await;
+    (run, from_others)
+}
+
+#[test]
+fn a_restarted_member_that_meets_a_duplicate_first_does_not_lock_out_the_original() {
+    for is_copy in [false, true] {
+        in_virtual_time(1, async {
+            let (mut run, cut) = meet_duplicate_first(is_copy).await;
+            run.world.network().uncut(cut);
+            // This fails if the original exits.
+            run.pass(GRACE).await;
+            assert!(run.world.nodes[run.spare()].up.is_none(), "the duplicate is still running");
+            let original = run.up(1).identity.node;
+            assert_eq!(run.up(0).peers.borrow()[&original].reach, Reach::Reached);
+        });
+    }
+}
+
+#[test]
+fn a_voter_and_its_copy_do_not_both_stay_if_only_a_restarted_member_reaches_the_copy() {
+    in_virtual_time(1, async {
+        let (run, _) = meet_duplicate_first(true).await;
+        sleep(15 * SECOND).await;
+        assert!(matches!(run.up(1).exit(), Some(Err(NodeError::Duplicate(_)))));
     });
 }
 
