@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tower::ServiceExt as _;
 
 use super::faults::Fault;
-use super::{Run, STEP};
+use super::{Run, SECOND, STEP};
 
 /// How many keys are written through each member before the faults.
 const KEYS_EACH: usize = 3;
@@ -86,13 +86,18 @@ impl Run {
     ) -> String {
         self.count("requests");
         // A site only learns from a failure that its hub is among the sick, and so may the next one be.
-        let hubs = if slot == self.members() { 1 + self.faults.len() } else { 1 };
+        let is_site = slot == self.members();
+        let hubs = if is_site { 1 + self.faults.len() } else { 1 };
         for _ in 0..hubs * ATTEMPTS {
             let response = self.send(slot, method, path, body).await;
             if response.is_success() {
                 return response.text;
             }
             self.count("retries");
+            if is_site {
+                // A hub can refuse at once, but a site pauses before it looks for another.
+                self.pass(SECOND).await;
+            }
         }
         self.violated(&format!("node {slot} is healthy, but cannot answer {method} {path}"))
     }
