@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::connection::PeerConnection;
 use super::shared::Shared;
@@ -18,8 +18,8 @@ use kvs_core::model::{Member, NodeId, Timestamp};
 
 /// How many processes are remembered.
 const PROCESSES_MAX: usize = 1024;
-/// For how long after its start a member may be overruled. Both processes can vote in the meantime.
-const JUST_STARTED: Duration = Duration::from_secs(10);
+/// How long a rejected process may keep running. A voter and its copy can both vote in the meantime.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The processes that this one has been connected to, by their ids and starts, in that order.
 #[derive(Default)]
@@ -92,17 +92,23 @@ pub(super) fn send_away(shared: &Shared, second: &dyn Link, first: &Member) {
     second.close(Closed::Duplicate);
 }
 
-/// Has this process exit, because the member `judge` is connected to another one with its name.
-pub(super) fn obey(shared: &Shared, judge: &Member) {
-    // A member that has just started cannot tell which of the two came first. One that has known this
-    // process for longer can, and gets some time to send the other away.
-    let (uptime, now) = (shared.clock.now().distance(judge.started_at), shared.clock.instant());
-    let is_older =
-        |it: &Arc<PeerConnection>| it.peer().id != judge.id && now - it.opened_at > uptime;
-    if uptime < JUST_STARTED && shared.connections().live().any(is_older) {
+/// The member `judge` has rejected this process, because it is connected to another one with the same
+/// name. Has this process exit, unless `judge` accepts it within the grace period.
+pub(super) async fn obey(shared: &Shared, judge: &Member) {
+    // The judge may have met a duplicate first. Another member then rejects the duplicate, which gets no
+    // grace period if it has just started.
+    let is_established = shared.clock.instant() - shared.started_at >= GRACE_PERIOD;
+    if is_established && shared.connections().iter().next().is_some() {
         let (peer, name) = (&judge.name, &shared.me.name);
-        tracing::warn!("{peer} has just started, and has met another {name} before this one");
-    } else {
-        shared.is_duplicate.cancel();
+        tracing::warn!("{peer} is connected to another {name}; this one will exit if that lasts");
+        let accepted = async {
+            while !shared.connections().live().any(|it| it.peer().name == judge.name) {
+                sleep(SHORT_PAUSE).await;
+            }
+        };
+        if timeout(GRACE_PERIOD, accepted).await.is_ok() {
+            return;
+        }
     }
+    shared.is_duplicate.cancel();
 }

@@ -19,7 +19,13 @@ use kvs_core::proto::wire::Response;
 
 /// Uses the connection until it ends.
 pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
-    let _ending = Ending { connection: &connection, shared: &shared };
+    if run_tasks(&shared, &connection).await == Closed::Duplicate {
+        duplicates::obey(&shared, connection.peer()).await;
+    }
+}
+
+async fn run_tasks(shared: &Arc<Shared>, connection: &Arc<PeerConnection>) -> Closed {
+    let _ending = Ending { connection, shared };
     let mut tasks = JoinSet::new();
     tasks.spawn(push::run_push(shared.clone(), connection.clone()));
     tasks.spawn(system::run_sender(shared.clone(), connection.clone()));
@@ -28,24 +34,24 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
     tasks.spawn(run_quorum);
     tokio::select! {
         biased;
-        () = serve_streams(&shared, &connection, &quorum) => {}
-        () = watch_silence(&shared, &connection, &quorum) => {}
+        closed = serve_streams(shared, connection, &quorum) => return closed,
+        () = watch_silence(shared, connection, &quorum) => {}
         // These only end with a panic. The next connection starts them again.
         Some(ended) = tasks.join_next() => log_panic(ended),
     }
+    Closed::Lost
 }
 
 async fn serve_streams(
     shared: &Arc<Shared>,
     connection: &Arc<PeerConnection>,
     quorum: &QuorumLink,
-) {
+) -> Closed {
     let mut streams = JoinSet::new();
     loop {
         let (kind, stream) = match connection.link.accept().await {
             Ok(accepted) => accepted,
-            Err(Closed::Duplicate) => return duplicates::obey(shared, connection.peer()),
-            Err(Closed::Lost | Closed::ShuttingDown) => return,
+            Err(closed) => return closed,
         };
         streams.spawn(serve(shared.clone(), connection.clone(), quorum.clone(), kind, stream));
         std::iter::from_fn(|| streams.try_join_next()).for_each(log_panic);

@@ -126,6 +126,7 @@ impl Replication {
     fn shared(&self) -> Shared {
         Shared {
             me: self.me.clone(),
+            started_at: self.clock.instant(),
             store: self.store.clone(),
             quorum: self.quorum.clone(),
             settings: self.settings.clone(),

@@ -253,6 +253,8 @@ impl Run {
         let chosen = *pick(&mut self.rng, &core);
         let has_duplicate = self.rng.random_bool(0.2);
         if has_duplicate {
+            // An original that has only just started gets no grace period.
+            self.pass((10 * SECOND).saturating_sub(self.up(chosen).launched_at.elapsed())).await;
             let is_copy = self.rng.random();
             self.duplicate(chosen, is_copy);
         }
@@ -482,32 +484,38 @@ fn a_member_that_reaches_one_voter_is_healthy_while_that_voter_runs() {
     });
 }
 
-/// Node 0 restarts, meets a duplicate of node 1 first, and rejects the original. Also returns the cut
-/// that keeps the duplicate from the other members.
-async fn meet_duplicate_first(is_copy: bool) -> (Run, u64) {
-    let mut run = Run::found(1).await;
+/// Node 0 loses its connection to node 1, meets a duplicate, and then rejects the original. Also returns
+/// the cut that keeps the duplicate from the other members.
+async fn meet_duplicate_first(run: &mut Run, is_copy: bool, restarts: bool) -> u64 {
     run.pass(10 * SECOND).await;
     let cut = |is_cut: &dyn Fn(usize, usize) -> bool| {
         run.world.network().cut(run.world.ways(|a, b| is_cut(a, b) || is_cut(b, a)))
     };
     let from_original = cut(&|a, b| (a, b) == (0, 1));
     let from_others = cut(&|a, b| a == run.spare() && b != 0);
-    run.crash(0);
-    run.start_at(0, Duration::ZERO);
+    if restarts {
+        run.crash(0);
+        run.start_at(0, Duration::ZERO);
+    } else {
+        run.pass(15 * SECOND).await;
+    }
     run.duplicate(1, is_copy);
     run.pass(2 * SECOND).await;
     run.world.network().uncut(from_original);
     let refusals =
         |run: &Run| run.up(0).metrics.peer_refused.get_or_create(&[("reason", "name")]).get();
     run.until("the original is rejected", |run| (refusals(run) == 0).then(String::new)).await;
-    (run, from_others)
+    from_others
 }
 
 #[test]
-fn a_restarted_member_that_meets_a_duplicate_first_does_not_lock_out_the_original() {
-    for is_copy in [false, true] {
+fn a_member_that_meets_a_duplicate_first_does_not_lock_out_the_original() {
+    // Without a restart, node 0 would remember which process with that id it had met first.
+    for (is_copy, restarts) in [(false, false), (false, true), (true, true)] {
         in_virtual_time(1, async {
-            let (mut run, cut) = meet_duplicate_first(is_copy).await;
+            let mut run = Run::found(1).await;
+            let cut = meet_duplicate_first(&mut run, is_copy, restarts).await;
+            run.pass(3 * SECOND).await;
             run.world.network().uncut(cut);
             // This fails if the original exits.
             run.pass(GRACE).await;
@@ -519,12 +527,20 @@ fn a_restarted_member_that_meets_a_duplicate_first_does_not_lock_out_the_origina
 }
 
 #[test]
-fn a_voter_and_its_copy_do_not_both_stay_if_only_a_restarted_member_reaches_the_copy() {
-    in_virtual_time(1, async {
-        let (run, _) = meet_duplicate_first(true).await;
-        sleep(15 * SECOND).await;
-        assert!(matches!(run.up(1).exit(), Some(Err(NodeError::Duplicate(_)))));
-    });
+fn a_voter_and_its_copy_do_not_both_stay_if_only_one_member_reaches_the_copy() {
+    for is_rejected_again in [true, false] {
+        in_virtual_time(1, async {
+            let mut run = Run::found(1).await;
+            meet_duplicate_first(&mut run, true, true).await;
+            if !is_rejected_again {
+                sleep(SECOND).await;
+                run.world.network().cut(run.world.ways(|a, b| a.min(b) == 0 && a.max(b) == 1));
+            }
+            // Shutting down takes a few seconds after the grace period.
+            sleep(20 * SECOND).await;
+            assert!(matches!(run.up(1).exit(), Some(Err(NodeError::Duplicate(_)))));
+        });
+    }
 }
 
 #[test]
