@@ -102,9 +102,9 @@ impl Reader<'_> {
         }
         let stolen = self.named(said, "@ was removed as stolen; delete its line");
         let mut dead = self.named(said, "remove @ --dead");
-        dead.retain(|it| {
-            self.world.machines[it].is_dead && !self.todo.contains(&format!("remove {it} --dead"))
-        });
+        dead.retain(|it| self.world.machines[it].is_dead);
+        let removals = dead.iter().map(|name| format!("remove {name} --dead"));
+        let (tried, untried): (Vec<_>, Vec<_>) = removals.partition(|it| self.todo.contains(it));
         let mut unborn =
             self.named(said, "Check that @ is up and has that address, or take it out");
         unborn.retain(|it| self.world.machines[it].is_dead);
@@ -128,8 +128,8 @@ impl Reader<'_> {
             self.replace_keys();
         } else if !overwrite.is_empty() {
             self.overwrite.extend(overwrite);
-        } else if let Some(name) = dead.first() {
-            self.todo.push(format!("remove {name} --dead"));
+        } else if let Some(removal) = untried.first() {
+            self.todo.push(removal.clone());
         } else if !unborn.is_empty() {
             self.nodes().retain(|name| !unborn.contains(name));
         } else if !unlisted.is_empty() {
@@ -144,6 +144,9 @@ impl Reader<'_> {
         } else if has(&["run: deploy/cluster.sh up"]) {
             self.overwrite.extend(self.named(said, "up --overwrite @"));
             self.todo.push("up".to_owned());
+        } else if let Some(removal) = tried.iter().find(|it| self.todo.last() != Some(it)) {
+            // It was refused earlier, but may work now, for example with new keys.
+            self.todo.push(removal.clone());
         } else {
             // A node may be back already, because the other operator has just started it.
             return has(&["run this command again", "cannot be reached", "bring it back first"]);
