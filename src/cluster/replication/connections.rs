@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::Instant;
 
@@ -16,6 +17,9 @@ const MOVING_MAX: usize = 32;
 /// A session never waits for one whose round trips take this many times longer, and longer than
 /// they can on a LAN.
 const SLOWER_BY: u32 = 10;
+/// A peer is starved if its last complete session began this long ago. Its turn then interrupts
+/// another transfer, so a shorter time would waste more of a slow link.
+const STARVED_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
 pub(super) struct PeerConnections {
@@ -70,28 +74,47 @@ impl PeerConnections {
         true
     }
 
-    /// Returns whether a session with `id` has to wait for one that began to move records earlier.
+    /// A session has received records over `connection`. If that was slow, this reserves a turn for
+    /// each starved peer, so that the next session on `connection` gives way to it.
+    pub(super) fn reserve_turns(&self, connection: &PeerConnection, now: Instant) {
+        if !connection.pacer().is_turn_long(now) {
+            return;
+        }
+        for other in self.live().filter(|other| other.peer().id != connection.peer().id) {
+            let mut pacer = other.pacer();
+            if !pacer.has_synced_within(now, STARVED_AFTER) {
+                pacer.reserve_turn(now);
+            }
+        }
+    }
+
+    /// Returns whether a session with `id` has to wait for one whose turn is earlier.
     ///
     /// The peers have the same records, so sessions with two would move everything twice. A session
     /// on a LAN does not wait until it turns out to be large.
     pub(super) fn must_wait(&self, id: NodeId, now: Instant) -> bool {
         let Some(own) = self.get(id) else { return false };
         let ours = own.pacer().moving();
-        let others = self.iter().filter(|other| other.peer().id != id);
-        let earlier: Vec<_> = others
-            .filter(|other| match (other.pacer().moving(), ours) {
-                // The id breaks a tie, so that exactly one of the two goes on.
-                (Moving::Since(theirs), Moving::Since(ours)) => {
-                    (theirs, other.peer().id) < (ours, id)
-                }
-                (Moving::Since(_), _) => true,
-                (Moving::Until(_), Moving::Since(_)) | (Moving::No, _) => false,
-                (Moving::Until(end), _) => now < end,
-            })
-            .collect();
-        if earlier.len() >= MOVING_MAX {
+        let moving = self.iter().filter(|it| matches!(it.pacer().moving(), Moving::Since(_)));
+        if !matches!(ours, Moving::Since(_)) && moving.count() >= MOVING_MAX {
             return true;
         }
+        let our_time = own.pacer().turn_time(now);
+        let others = self.iter().filter(|other| other.peer().id != id);
+        let earlier: Vec<_> = others
+            .filter(|other| {
+                let theirs = other.pacer();
+                match (theirs.moving(), ours) {
+                    // The id breaks a tie, so that exactly one of the two goes on.
+                    (Moving::Since(_), Moving::Since(_)) => {
+                        (theirs.turn_time(now), other.peer().id) < (our_time, id)
+                    }
+                    (Moving::Since(_), _) => theirs.turn_time(now) <= our_time,
+                    (Moving::Until(_), Moving::Since(_)) | (Moving::No, _) => false,
+                    (Moving::Until(end), _) => now < end,
+                }
+            })
+            .collect();
         if earlier.is_empty() || own.pacer().is_cheap(own.round_trip()) {
             return false;
         }

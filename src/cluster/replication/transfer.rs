@@ -239,6 +239,10 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         if self.exchange.finish().await? {
             self.connection.request_session();
         }
+        // A sender reserves nothing, or it would send the same records over its slow link again.
+        if self.stream.bytes_received() > self.stream.bytes_sent() {
+            self.shared.connections().reserve_turns(self.connection, self.shared.clock.instant());
+        }
         Ok(())
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{Cluster, SECOND, with_cluster};
 use crate::topology::{Location, Rate, Topology};
@@ -130,4 +130,43 @@ fn a_requested_sync_gets_its_turn_between_the_sessions_of_a_busy_writer() {
             }
         });
     }
+}
+
+/// Writes large values on node 0 for three minutes, at `percent` of the rate of its link. Returns the
+/// longest time that any of them took to reach all nodes.
+async fn worst_lag(cluster: &mut Cluster, rate: Rate, percent: u32) -> Duration {
+    let bytes = 100_000;
+    let began = Instant::now();
+    let mut under_way = Vec::new();
+    let mut worst = Duration::ZERO;
+    while began.elapsed() < 180 * SECOND {
+        under_way.push((cluster.put(0, bytes).await, Instant::now()));
+        sleep(rate.time(bytes) * 100 / percent).await;
+        under_way.retain(|(key, written_at)| {
+            worst = worst.max(written_at.elapsed());
+            (0..cluster.world.plan.nodes).any(|slot| !cluster.has(slot, key))
+        });
+    }
+    println!("at {percent}% of the rate, the worst lag is {worst:?}");
+    worst
+}
+
+/// The writer and one peer always have another session to run, which the third node has to wait for.
+#[test]
+fn a_busy_writer_does_not_starve_a_distant_member() {
+    let rate = Rate::kbit(1_000, SECOND);
+    let distant = Location { rate: Some(rate), distance: SECOND / 40, ..Location::default() };
+    with_cluster(3, Topology { locations: vec![distant; 3] }, async |cluster| {
+        assert!(worst_lag(cluster, rate, 45).await < 100 * SECOND);
+    });
+}
+
+/// The link has no room for a second copy, so the others must get the values from each other.
+#[test]
+fn a_busy_writer_on_a_slow_link_stays_with_one_peer() {
+    let rate = Rate::kbit(1_000, SECOND);
+    let slow = Location { rate: Some(rate), ..Location::default() };
+    with_cluster(5, Topology { locations: vec![slow] }, async |cluster| {
+        assert!(worst_lag(cluster, rate, 90).await < 45 * SECOND);
+    });
 }

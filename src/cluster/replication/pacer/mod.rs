@@ -149,6 +149,8 @@ pub(super) struct Pacer {
     failures: u32,
 
     moving: Moving,
+    /// When the next turn was reserved. That turn uses it up, as does a session that needs none.
+    reserved_at: Option<Instant>,
     /// Whether there is much to exchange with the peer. The next complete session clears it.
     has_backlog: bool,
     /// Whether a session has shown that the link takes large values quickly.
@@ -177,6 +179,7 @@ impl Pacer {
             backoff: Backoff::default(),
             failures: 0,
             moving: Moving::No,
+            reserved_at: None,
             has_backlog: is_syncing,
             is_fast: false,
             window_bytes: WINDOW_BYTES_MIN,
@@ -283,6 +286,7 @@ impl Pacer {
         // A later request stays open. Its write may be in a range that had been compared already.
         self.synced = Some(start);
         self.has_backlog = false;
+        self.reserved_at = None;
     }
 
     /// This node's own attempt at a session has ended. `waiters` was counted when it began.
@@ -335,6 +339,17 @@ impl Pacer {
         self.moving
     }
 
+    /// Puts the next turn ahead of all those that begin or are reserved after `now`.
+    pub(super) fn reserve_turn(&mut self, now: Instant) {
+        self.reserved_at.get_or_insert(now);
+    }
+
+    /// The time by which turns are ordered. A session waits only for an earlier turn.
+    pub(super) fn turn_time(&self, now: Instant) -> Instant {
+        let since = if let Moving::Since(since) = self.moving { since } else { now };
+        self.reserved_at.map_or(since, |at| at.min(since))
+    }
+
     /// The session is about to move its first records, or more of them.
     pub(super) fn turn_wanted(&mut self, now: Instant) {
         self.has_backlog |= self.is_turn_long(now);
@@ -358,6 +373,7 @@ impl Pacer {
     /// The session is over, complete or not. The peer is known to have received `delivered` bytes.
     pub(super) fn turn_ended(&mut self, now: Instant, delivered: u64) {
         let Moving::Since(since) = self.moving else { return };
+        self.reserved_at = None;
         if delivered >= SAMPLE_BYTES_MIN {
             self.is_fast = now - since <= Duration::from_secs(delivered) / FAST_BYTES_PER_SECOND;
         }
