@@ -290,6 +290,9 @@ async fn a_full_disk_and_a_damaged_one_show_in_the_office() {
     shop.place.bear(" ERROR ");
     let (shop, hub) = (shop.restart().await, hub.restart().await);
     shows(&hub, "shop", "failing", "--accept-loss").await;
+    // The site reports the loss before it has stored that a hub knows of it. Without that record, it
+    // would take the acceptance for that of an earlier loss.
+    site::settled(&shop).await;
     let _shop = shop.kill_and_restart().await;
     on(&hub, &["site", "set", "shop", "--quota", "1GB"]).expect(0);
     shows(&hub, "shop", "failing", "--accept-loss").await;
