@@ -98,13 +98,15 @@ pub fn expecting(mut write: Write, expected: Expected) -> Write {
 #[derive(Debug, Default)]
 pub struct Racing {
     memory: Memory,
+    /// These wait for a scan, since the prefetch of an earlier write may still be about to read them.
+    after_scan: Mutex<BTreeSet<Vec<u8>>>,
     dying: Mutex<BTreeSet<Vec<u8>>>,
 }
 
 impl Racing {
     /// Scans still find `keys`, but each is removed just before it is read on its own.
     pub fn remove_after_scan(&self, keys: &[&str]) {
-        self.dying.lock().extend(keys.iter().map(|key| key.as_bytes().to_vec()));
+        self.after_scan.lock().extend(keys.iter().map(|key| key.as_bytes().to_vec()));
     }
 }
 
@@ -123,7 +125,11 @@ impl Engine for Racing {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
-        self.memory.scan(family, from, to, visit)
+        self.memory.scan(family, from, to, visit)?;
+        if family == Family::Records {
+            self.dying.lock().append(&mut self.after_scan.lock());
+        }
+        Ok(())
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
