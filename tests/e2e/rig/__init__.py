@@ -4,5 +4,5 @@
 tests/e2e/links gives each a host of its own.
 """
 
-from .loopback import Cluster, Uplink, binary, free_port
+from .loopback import DETECTING_FAILURES, Cluster, Uplink, binary, free_port
 from .nodes import ENVIRONMENT, PATIENCE, eventually, request

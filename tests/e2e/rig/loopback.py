@@ -16,6 +16,10 @@ from pathlib import Path
 
 from .nodes import BaseCluster, BaseNode, eventually
 
+# With these settings, members notice an outage in about 4 seconds instead of 20. They then take a
+# stall of the machine for an outage too, so the test must not rely on a member staying alive.
+DETECTING_FAILURES = {"gossip.probe_period": "500ms"}
+
 
 def binary():
     return os.path.abspath(os.environ["KVS_TEST_BIN"])
@@ -150,14 +154,18 @@ class Uplink:
 
 
 class Cluster(BaseCluster):
-    """A context manager for `names` that all vote. A single node runs without clustering."""
+    """A context manager for `names` that all vote. A single node runs without clustering.
+
+    The timers whose expiry counts as a failure are generous, so that a stall of the machine changes
+    no result. A test may shorten one through `settings` only if it is about that failure.
+    """
 
     def __init__(self, *names, settings=None, tokens=False):
         self.directory = tempfile.TemporaryDirectory()
         super().__init__(binary(), Path(self.directory.name))
         self.relay = Relay()
         self.admin = ""
-        settings = {"clustering_enabled": len(names) > 1, **(settings or {})}
+        settings = {"clustering_enabled": len(names) > 1, "quorum.timeout": "60s", **(settings or {})}
         if tokens:
             self.kvs("token", "key", "--file", "keys/ops.key")
             self.admin = self.token("admin")
@@ -178,7 +186,7 @@ class Cluster(BaseCluster):
             node.settings = {
                 **self.certify(node.name),
                 "gossip.seeds": seeds,
-                "gossip.probe_period": "500ms",
+                "gossip.probe_period": "3s",
                 "sync.interval": "2s",
                 "sync.bootstrap_wait": "2s",
                 **node.settings,
