@@ -25,12 +25,6 @@ def binary():
     return os.path.abspath(os.environ["KVS_TEST_BIN"])
 
 
-def bound(kind):
-    one = socket.socket(socket.AF_INET, kind)
-    one.bind(("127.0.0.1", 0))
-    return one
-
-
 # A port stays free until its node starts, so the tests of all processes claim theirs by name.
 CLAIMS = deque(maxlen=100)
 
@@ -51,29 +45,41 @@ def free_port(kind=socket.SOCK_STREAM):
 
 
 class Relay:
-    """Gives each UDP port a public face. A datagram for a face appears to come from the sender's."""
+    """Forwards datagrams and their replies, like a NAT. One thread serves all ports."""
 
     def __init__(self):
-        self.faces = {}  # by the port behind them
-        self.cut = set()  # ports
         self.selector = selectors.DefaultSelector()
         self.is_open = True
         self.thread = threading.Thread(target=self.run)
         self.thread.start()
 
-    def face(self, port):
-        face = self.faces[port] = bound(socket.SOCK_DGRAM)
-        self.selector.register(face, selectors.EVENT_READ, port)
+    def listen(self, on_datagram):
+        listener = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        listener.bind(("127.0.0.1", 0))
+        self.selector.register(listener, selectors.EVENT_READ, on_datagram)
+        return listener
+
+    def to(self, port, is_cut):
+        """Returns an address that leads to `port`, unless `is_cut` holds for the two ports."""
+        sockets = {}  # by sender
+
+        def forward(data, sender):
+            def reply(data, _):
+                if not is_cut({sender[1], port}):
+                    face.sendto(data, sender)
+
+            if sender not in sockets:
+                sockets[sender] = self.listen(reply)
+            if not is_cut({sender[1], port}):
+                sockets[sender].sendto(data, ("127.0.0.1", port))
+
+        face = self.listen(forward)
         return f"127.0.0.1:{face.getsockname()[1]}"
 
     def run(self):
         while self.is_open:
             for ready, _ in self.selector.select(0.1):
-                data, (host, sender) = ready.fileobj.recvfrom(65536)
-                if isinstance(ready.data, Uplink):
-                    ready.data.carry(data, (host, sender))
-                elif sender in self.faces and not {sender, ready.data} & self.cut:
-                    self.faces[sender].sendto(data, ("127.0.0.1", ready.data))
+                ready.data(*ready.fileobj.recvfrom(65536))
 
     def close(self):
         self.is_open = False
@@ -110,10 +116,10 @@ class Node(BaseNode):
         self.stop(kill=True)
 
     def cut(self):
-        self.cluster.relay.cut.update(self.udp_ports)
+        self.cluster.cut_ports.update(self.udp_ports)
 
     def heal(self):
-        self.cluster.relay.cut.difference_update(self.udp_ports)
+        self.cluster.cut_ports.difference_update(self.udp_ports)
 
     def request(self, method, path, body=None, headers=None, token=None):
         """Sends the cluster's admin token, if it has one, unless `token` is given."""
@@ -136,21 +142,11 @@ class Node(BaseNode):
 
 
 class Uplink:
-    """A site's way to a hub's UDP port. Like a NAT, it answers whichever port has sent last."""
+    """A site's way to a hub's UDP port, which `is_cut` interrupts."""
 
     def __init__(self, hub):
-        self.hub = ("127.0.0.1", hub.udp_ports[-1])
-        self.site = None
         self.is_cut = False
-        self.socket = bound(socket.SOCK_DGRAM)
-        self.address = f"127.0.0.1:{self.socket.getsockname()[1]}"
-        hub.cluster.relay.selector.register(self.socket, selectors.EVENT_READ, self)
-
-    def carry(self, data, sender):
-        if sender != self.hub:
-            self.site = sender
-        if not self.is_cut:
-            self.socket.sendto(data, self.site if sender == self.hub else self.hub)
+        self.address = hub.cluster.relay.to(hub.udp_ports[-1], lambda _: self.is_cut)
 
 
 class Cluster(BaseCluster):
@@ -164,6 +160,7 @@ class Cluster(BaseCluster):
         self.directory = tempfile.TemporaryDirectory()
         super().__init__(binary(), Path(self.directory.name))
         self.relay = Relay()
+        self.cut_ports = set()
         self.admin = ""
         settings = {"clustering_enabled": len(names) > 1, "quorum.timeout": "60s", **(settings or {})}
         if tokens:
@@ -181,7 +178,7 @@ class Cluster(BaseCluster):
                 port = free_port(socket.SOCK_DGRAM)
                 node.udp_ports.append(port)
                 node.settings[f"{door}.listen"] = f"127.0.0.1:{port}"
-                node.settings[f"{door}.advertise"] = self.relay.face(port)
+                node.settings[f"{door}.advertise"] = self.relay.to(port, self.cut_ports.intersection)
             seeds.append(node.settings["gossip.advertise"])
             node.settings = {
                 **self.certify(node.name),
@@ -201,6 +198,9 @@ class Cluster(BaseCluster):
             node.start()
         for node in self.nodes:
             eventually(f"{node.name} is ready", node.is_ready)
+        others = lambda: self.nodes[0].get("/cluster").json()["members"]
+        reached = lambda: sum(bool(member.get("connected")) for member in others())
+        eventually("the founder reaches all members", lambda: reached() >= len(self.nodes) - 1)
         founding = {"voters": [node.name for node in self.nodes[:3]], "init": True, "force": True}
         assert self.nodes[0].put("/quorum", json.dumps(founding)).status == 200
         for node in self.nodes:
