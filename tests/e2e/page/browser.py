@@ -7,11 +7,19 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from playwright.sync_api import expect, sync_playwright
-from rig import PATIENCE
+from rig import PATIENCE, eventually
 
 AXE = Path(sys.prefix, "node_modules/axe-core/axe.min.js")
 # The headless shell needs half the CPU time of the whole browser.
 PROGRAMS = ["chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"]
+# A toast disappears after a few seconds, so a slow test could miss it on the screen.
+RECORD_TOASTS = """
+window.toasts = [];
+new MutationObserver((changes) => {
+  for (const { target, addedNodes } of changes)
+    if (target.id === 'toast') addedNodes.forEach((toast) => toasts.push(toast.textContent));
+}).observe(document, { childList: true, subtree: true });
+"""
 expect.set_options(timeout=1000 * PATIENCE)
 
 
@@ -27,6 +35,7 @@ def tab(browser, **options):
     """Yields a page. Fails afterwards if a script threw, broke the policy or left the machine."""
     context = browser.new_context(**{"viewport": {"width": 1280, "height": 800}, **options})
     context.set_default_timeout(1000 * PATIENCE)
+    context.add_init_script(RECORD_TOASTS)
     page = context.new_page()
     faults = []
     page.on("pageerror", lambda error: faults.append(error.stack))
@@ -74,6 +83,11 @@ def click(page, name, role="button"):
 
 def shows(page, text):
     expect(page.get_by_text(text).locator("visible=true").first).to_be_visible()
+
+
+def announces(page, text):
+    """Waits until a toast has had `text`. The next call sees only later toasts."""
+    eventually(f"a toast says: {text}", lambda: text in page.evaluate("toasts.splice(0).join()"))
 
 
 def value(page):

@@ -19,7 +19,7 @@ sys.dont_write_bytecode = True
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
 from browser import chromium, click, save, shows, sign_in, tab
-from rig import Cluster, Uplink
+from rig import DETECTING_FAILURES, Cluster, Uplink
 
 WIDTHS = {390: 800, 820: 900, 1280: 860}
 
@@ -75,7 +75,7 @@ def screens(browser, directory):
         page.get_by_role("textbox", name="Value").fill("off")
         click(page, "Create")
 
-    with Cluster("depot", "berlin", "lyon", "porto", "oslo") as cluster:
+    with Cluster("depot", "berlin", "lyon", "porto", "oslo", settings=DETECTING_FAILURES) as cluster:
         hub, *_, oslo = cluster.start()
         shoot("empty", hub, "#/keys", "No keys yet")
         for key in [

@@ -6,7 +6,7 @@ import subprocess
 
 from browser import check_accessible, click, shows, sign_in, tab
 from playwright.sync_api import expect
-from rig import ENVIRONMENT, PATIENCE, Cluster, binary, free_port
+from rig import DETECTING_FAILURES, ENVIRONMENT, PATIENCE, Cluster, binary, free_port
 
 
 def paste(cluster, command, **variables):
@@ -43,7 +43,10 @@ def serve_https(cluster):
 
 
 def test_commands_work_with_tls_and_tokens(browser):
-    with Cluster("n1", "n2", tokens=True) as cluster, tab(browser, ignore_https_errors=True) as page:
+    with (
+        Cluster("n1", "n2", tokens=True, settings=DETECTING_FAILURES) as cluster,
+        tab(browser, ignore_https_errors=True) as page,
+    ):
         serve_https(cluster)
         n1, n2 = cluster.start()
         page.goto(n1.url)

@@ -2,9 +2,9 @@
 
 import json
 
-from browser import check_accessible, click, save, shows, sign_in, value
+from browser import announces, check_accessible, click, save, shows, sign_in, value
 from playwright.sync_api import expect
-from rig import Cluster, Uplink, eventually
+from rig import DETECTING_FAILURES, Cluster, Uplink, eventually
 
 JSON = "application/json"
 
@@ -26,8 +26,8 @@ def test_the_editor_fills_the_window_and_numbers_its_lines(page, node):
         page.set_viewport_size({"width": width, "height": height})
         # On a busy machine, a banner about a slow answer can come and go.
         eventually("the editor fits the window", lambda: page.evaluate(fits))
-        box = area.bounding_box()
-        assert box["width"] > width - 200 and box["height"] > height - 400
+        fills = lambda box: box["width"] > width - 200 and box["height"] > height - 400
+        eventually("the editor fills the window", lambda: fills(area.bounding_box()))
     check_accessible(page)
     numbers = page.locator(".numbered pre")
     assert numbers.inner_text().startswith("1\n2\n3\n")
@@ -66,7 +66,7 @@ def test_a_key_named_json_is_stored_as_json(page, node):
 
 
 def test_a_node_that_is_cut_off_says_what_only_it_knows(page):
-    with Cluster("n1", "n2") as cluster:
+    with Cluster("n1", "n2", settings=DETECTING_FAILURES) as cluster:
         n1, _ = cluster.start()
         n1.put("/kv/strong/leader", "anna")
         eventually("n1 has a copy", lambda: n1.get("/kv/strong/leader?consistency=local").status == 200)
@@ -74,13 +74,13 @@ def test_a_node_that_is_cut_off_says_what_only_it_knows(page):
         page.goto(f"{n1.url}/ui/#/keys/a?edit")
         n1.cut()
         save(page, "before the node has noticed")
-        shows(page, "been sent yet")
+        announces(page, "been sent yet")
         click(page, "Edit", "link")
         save(page, "after")
-        shows(page, "Saved. This node is cut off, so the change has not been sent yet")
+        announces(page, "Saved. This node is cut off, so the change has not been sent yet")
         click(page, "Delete")
         click(page.get_by_role("dialog"), "Delete")
-        shows(page, "Deleted. This node is cut off")
+        announces(page, "Deleted. This node is cut off")
 
         # The voters' read gets no response at all, so the copy cannot have waited for one.
         page.route("**/kv/strong/leader", lambda route: None)

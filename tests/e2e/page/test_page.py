@@ -5,16 +5,16 @@ import json
 import signal
 from urllib.parse import quote
 
-from browser import check_accessible, click, row, save, shows, sign_in, tab, value
+from browser import announces, check_accessible, click, row, save, shows, sign_in, tab, value
 from playwright.sync_api import expect
-from rig import Cluster, Uplink, binary, eventually
+from rig import DETECTING_FAILURES, Cluster, Uplink, binary, eventually
 
 JSON = "application/json"
 PIXEL = base64.b64decode("R0lGODlhAQABAIAAAAAAAP///yH5BAEAAAAALAAAAAABAAEAAAIBRAA7")
 
 
 def test_a_new_user_changes_a_key_undoes_it_and_resolves_a_lost_write(page):
-    with Cluster("n1", "n2", "n3") as cluster:
+    with Cluster("n1", "n2", "n3", settings=DETECTING_FAILURES) as cluster:
         n1, n2, n3 = cluster.start()
         n1.put("/kv/shop/stage", "green")
         page.goto(n1.url)
@@ -129,7 +129,7 @@ def test_a_site_is_added_cut_off_changed_and_removed(browser, page):
         expect(van_page.get_by_text("Not sent")).to_have_count(3)
         click(van_page, "Edit", "link")
         save(van_page, "corrected")
-        shows(van_page, "the change has not been sent yet")
+        announces(van_page, "the change has not been sent yet")
         click(van_page, "7", "link")
         expect(van_page.get_by_role("table").get_by_text("Not sent")).to_have_count(2)
         check_accessible(van_page)
@@ -229,6 +229,8 @@ def test_a_stale_page_asks_before_it_replaces_a_newer_value(page, node):
     expect(page.get_by_role("dialog")).to_contain_text("newer")
     click(page, "Delete it anyway")
     shows(page, "This key has no value")
+    # The history loads after the value, and until then its button undoes the previous change.
+    expect(page.locator("summary").first).to_contain_text("Deleted")
     click(page, "Undo this change")
     node.reads("a", "newer")
 

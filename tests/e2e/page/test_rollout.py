@@ -1,6 +1,6 @@
 """The sites and their rollouts on the page, and its warning before an edit that would cause drift."""
 
-from browser import check_accessible, click, save, shows, sign_in
+from browser import announces, check_accessible, click, save, shows, sign_in
 from rig import Cluster, Uplink, eventually
 
 
@@ -45,7 +45,7 @@ def test_a_rollout_is_shown_and_an_edit_by_hand_needs_a_second_look(page):
         shows(page, "This folder is managed by kvs apply")
         assert hub.get("/kv/config/motd.txt").body == b"hello"
         click(page, "Change it anyway")
-        shows(page, "Saved.")
+        announces(page, "Saved.")
         page.goto(f"{hub.url}/ui/#/keys/config/")
         click(page, "See its rollout", "link")
         shows(page, "motd.txt was changed.")
