@@ -105,7 +105,7 @@ wait_for() {
 
 # Prints the top-level field $2 of node $1's cluster report.
 cluster_field() {
-    curl -fs -m 5 "$(url "$1")/cluster" | tr -d '\n' |
+    curl -fs -m "$deadline_s" "$(url "$1")/cluster" | tr -d '\n' |
         sed -E 's/"members" *: *\[[^]]*\]//; s/"node" *: *\{[^}]*\}//' |
         sed -nE "s/.*\"$2\" *: *\"?([0-9a-z]+).*/\1/p"
 }
@@ -115,11 +115,11 @@ fingerprints_agree() {
     [[ -n $one && $one == "$(cluster_field 2 fingerprint)" ]] &&
         [[ $one == "$(cluster_field 3 fingerprint)" ]]
 }
-has_value() { [[ $(curl -fs -m 2 "$(url "$1")/kv/$2" 2>/dev/null) == "$3" ]]; }
+has_value() { [[ $(curl -fs -m "$deadline_s" "$(url "$1")/kv/$2" 2>/dev/null) == "$3" ]]; }
 
 # metric NODE NAME LABEL: prints the sum of a metric over all series with that label.
 metric() {
-    curl -fs -m 5 "$(url "$1")/metrics" |
+    curl -fs -m "$deadline_s" "$(url "$1")/metrics" |
         awk -v name="$2" -v label="$3" '
             index($0, name "{") == 1 && index($0, label) { sum += $NF }
             END { printf "%d", sum }'
@@ -206,7 +206,9 @@ race() {
     say "$key is at version $uuid."
     show "POST /cas/$key {\"expected\":{\"uuid\":\"...\"},\"data\":\"client N\"}"
     for ((i = 1; i <= clients; i++)); do
-        curl -s -m 30 -o "$work/swap-$i" -w '%{http_code}\n' -X POST \
+        # A busy node may answer 503 or 504. The idempotency key makes a retry safe.
+        curl -s -m "$deadline_s" --retry 5 -o "$work/swap-$i" -w '%{http_code}\n' \
+            -H "Idempotency-Key: $(</proc/sys/kernel/random/uuid)" \
             "$(url "${nodes[i % ${#nodes[@]}]}")/cas/$key" \
             -d "{\"expected\":{\"uuid\":\"$uuid\"},\"data\":\"client $i\"}" &
     done | cat >"$work/swaps"
@@ -232,11 +234,11 @@ swap_step() {
 
 # swap NODE KEY UUID VALUE: prints the response's status.
 swap() {
-    curl -s -m 30 -o /dev/null -w '%{http_code}' "$(url "$1")/cas/$2" \
+    curl -s -m "$deadline_s" -o /dev/null -w '%{http_code}' "$(url "$1")/cas/$2" \
         -d "{\"expected\":{\"uuid\":\"$3\"},\"text\":\"$4\"}"
 }
 
-knows_of_report() { [[ $(curl -fs -m 5 "$(url 1)/cluster") =~ \"lost_writes\":[1-9] ]]; }
+knows_of_report() { [[ $(curl -fs -m "$deadline_s" "$(url 1)/cluster") =~ \"lost_writes\":[1-9] ]]; }
 
 partition_step() {
     local i key uuid begin statuses=''
@@ -333,7 +335,7 @@ site_refuses() {
 }
 
 # The site's hub is running, so only the removal can end their connection.
-site_is_locked_out() { [[ $(curl -fs -m 5 "$site_url/cluster") =~ \"site\":\{[^}]*\"connected\":false ]]; }
+site_is_locked_out() { [[ $(curl -fs -m "$deadline_s" "$site_url/cluster") =~ \"site\":\{[^}]*\"connected\":false ]]; }
 
 site_step() {
     local run=$1 begin

@@ -230,19 +230,18 @@ TOML
 
 # --- commands -------------------------------------------------------------------------------------
 
+# node_pid cannot recognise a new process until it has called exec.
+has_started_or_died() { node_pid "$1" >/dev/null || ! kill -0 "$2" 2>/dev/null; }
+
 spawn_node() {
-    local home pid tries
+    local home pid
     home=$(node_dir "$1")
     rm -f "$home/ready"
     # setsid shields the node from Ctrl-C in this terminal. It must not inherit our lock, fd 9.
     setsid "$bin" serve --config "$home/kvs.toml" </dev/null >"$home/ready" 2>>"$home/log" 9>&- &
     pid=$!
     printf '%s\n' "$pid" >"$home/pid"
-    # node_pid cannot recognise the new process until it has called exec.
-    for ((tries = 0; tries < 100; tries++)); do
-        if node_pid "$1" >/dev/null || ! kill -0 "$pid" 2>/dev/null; then break; fi
-        sleep 0.02
-    done
+    wait_for "$ready_deadline_s" has_started_or_died "$1" "$pid" || fail "node $1 did not start"
 }
 
 is_ready() {
@@ -391,7 +390,7 @@ cmd_down() {
             printf 'local.sh: node %d did not stop within %d s; killing it\n' "$i" "$stop_deadline_s" >&2
             show_log "$i"
             signal_node KILL "$i"
-            wait_for 5 is_stopped "$i" || fail "node $i did not exit"
+            wait_for "$stop_deadline_s" is_stopped "$i" || fail "node $i did not exit"
         fi
         rm -f "$(node_dir "$i")/pid"
     done
@@ -423,7 +422,7 @@ cmd_pause() {
     local pid
     pid=$(node_pid "$1") || fail "node $1 is not running; run: deploy/local.sh start $1"
     kill -STOP "$pid"
-    wait_for 5 is_paused "$1" || fail "node $1 did not pause"
+    wait_for "$stop_deadline_s" is_paused "$1" || fail "node $1 did not pause"
     say "node $1 is paused; the others will notice within seconds"
 }
 
@@ -438,7 +437,7 @@ cmd_kill() {
     local pid
     pid=$(node_pid "$1") || fail "node $1 is not running; run: deploy/local.sh start $1"
     kill -KILL "$pid"
-    wait_for 5 is_stopped "$1" || fail "node $1 did not exit"
+    wait_for "$stop_deadline_s" is_stopped "$1" || fail "node $1 did not exit"
     say "node $1 was killed; the others will notice within seconds"
 }
 

@@ -6,6 +6,7 @@
 # A code block's info string determines how it is handled:
 #   ```sh         One command per line, run in order in a single shell. Each must succeed. If the
 #                 block is followed by the line → `TEXT`, its last command must print TEXT.
+#                 The text may also come later, from a command in the background.
 #                 `kvs serve` runs in the background and must shut down cleanly.
 #   ```sh ci      Part of CI. Not run here, but the script must exist.
 #   ```sh long    A long run. Not run here, but the script must exist.
@@ -115,15 +116,24 @@ stop_serving() {
     serving=''
 }
 
-# Runs a command in this shell and saves its output.
+# Runs a command in this shell and saves its output, and what background commands print from now on.
 run() {
     printf '$ %s\n' "$1"
-    eval "$(with_options "$1")" >"$work/printed" </dev/null || {
+    : >"$work/printed"
+    eval "$(with_options "$1")" >>"$work/printed" </dev/null || {
         printf '%s: this command failed with status %d: %s\n' "$readme" "$?" "$1" >&2
         cat "$work/printed" >&2
         exit 1
     }
     printf '%s\n' "$(head -c 4000 "$work/printed")"
+}
+
+await_output() {
+    local end=$((SECONDS + 60))
+    until grep -Fq -- "$1" "$work/printed"; do
+        ((SECONDS < end)) || fail "the last command should print \"$1\""
+        sleep 0.1
+    done
 }
 
 # Checks that the scripts in `sh ci` and `sh long` blocks exist.
@@ -181,8 +191,7 @@ main() {
             'kvs serve '*) serve "$line" ;;
             '→ '*)
                 expected=${line#*\`} && expected=${expected%\`}
-                grep -Fq -- "$expected" "$work/printed" ||
-                    fail "the last command should print \"$expected\""
+                await_output "$expected"
                 checked=$((checked + 1))
                 ;;
             *) run "$line" ;;
