@@ -17,6 +17,9 @@ const (
 	seenTokensMax = 16 // a node accepts no more in one request
 )
 
+// seenClock is a variable so that tests/e2e/programs/driver.go can replace it.
+var seenClock = time.Now
+
 // seenWrites keeps the token of the last write of each local key, for the latest keys.
 type seenWrites struct {
 	mutex  sync.Mutex
@@ -36,7 +39,7 @@ type seenTokens map[string]time.Time
 func (tokens seenTokens) header() string {
 	var live []string
 	for token, received := range tokens {
-		if time.Since(received) < seenLifetime {
+		if seenClock().Sub(received) < seenLifetime {
 			live = append(live, token)
 		}
 	}
@@ -52,7 +55,7 @@ func (s *seenWrites) remember(token string, keys ...string) {
 	for _, key := range keys {
 		if token != "" && !isStrong(key) {
 			s.remove(s.writes[key])
-			s.writes[key] = s.order.PushBack(seenWrite{key, token, time.Now()})
+			s.writes[key] = s.order.PushBack(seenWrite{key, token, seenClock()})
 		}
 	}
 	for len(s.writes) > seenKeysMax {

@@ -2,20 +2,55 @@
 
 import itertools
 import json
+import os
 import re
 import subprocess
 import threading
 from concurrent.futures import Future
 
-from projects import SUFFIXES, rust_example
+from projects import HERE, SUFFIXES, rust_example
 from rig import ENVIRONMENT, PATIENCE, eventually
 
 LIBRARIES = [*SUFFIXES, "rust"]
+# The options of a client that does not take a stall of the machine for the failure of a node.
+PATIENT = {"timeout": PATIENCE, "retry_for": PATIENCE}
+
+
+class SlowClock:
+    """A monotonic clock for a client whose timers cannot be set. It runs 20 times slower than real
+    time, so a timer expires when the test calls `advance`, and not because the machine has stalled.
+    The clock does not stand still, because a client must get through its pauses between retries.
+
+    The variable SLOW_CLOCK names a file, whose size is the number of seconds skipped so far.
+    Rust and Node.js programs get the clock from clock.c. The drivers in Python and Go install it
+    themselves, because Python's waits would end at once under clock.c, and Go does not use libc.
+    Their timeouts stay in real time.
+    """
+
+    compiling = threading.Lock()
+
+    def __init__(self, cluster, name):
+        self.library, self.file = cluster.home / "clock.so", cluster.home / f"{name}.clock"
+        self.file.touch()
+
+    def variables(self, language):
+        """Returns the environment that gives a program this clock."""
+        if language in ("python", "go"):
+            return {"SLOW_CLOCK": str(self.file)}
+        with self.compiling:
+            if not self.library.exists():
+                command = ["cc", "-shared", "-fPIC", "-o", self.library, HERE / "clock.c"]
+                subprocess.run(command, check=True)
+        return {"SLOW_CLOCK": str(self.file), "LD_PRELOAD": str(self.library)}
+
+    def advance(self, seconds):
+        """A program that is asleep only notices this when it wakes."""
+        os.truncate(self.file, self.file.stat().st_size + seconds)
 
 
 def start_caller(language, cluster, project_for, **variables):
     if language == "cli":
-        return CommandLine(cluster)
+        return CommandLine(cluster, variables)
     command = rust_example("driver") if language == "rust" else project_for(language)["driver"]
     return Driver(cluster, command, variables)
 
@@ -37,8 +72,10 @@ class Program:
 
     def prints(self, pattern):
         def matches():
-            assert self.process.poll() is None, self.lines()
-            return [line for line in self.lines() if re.fullmatch(pattern, line)]
+            is_running = self.process.poll() is None
+            found = [line for line in self.lines() if re.fullmatch(pattern, line)]
+            assert found or is_running, self.lines()
+            return found
 
         return eventually(f"it prints {pattern}", matches)[0]
 
@@ -83,8 +120,11 @@ class Driver:
 class CommandLine:
     """Has `patch` instead of `update`."""
 
-    def __init__(self, cluster):
-        self.binary = cluster.binary
+    def __init__(self, cluster, variables):
+        self.binary, self.variables = cluster.binary, variables
+
+    def stop(self):
+        """No process outlives its call."""
 
     def __call__(self, url, call, key=None, value=None, expected=None, txn=None, **_):
         expectation = [f"--expect-{name}={it}" for name, it in (expected or {}).items()]
@@ -100,7 +140,7 @@ class CommandLine:
         ended = subprocess.run(
             [self.binary, "--url", url, "-o", "json", *words],
             input=json.dumps(txn),
-            env=ENVIRONMENT,
+            env=ENVIRONMENT | self.variables,
             capture_output=True,
             text=True,
             timeout=PATIENCE,

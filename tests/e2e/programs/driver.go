@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"os"
 	"time"
+	_ "unsafe" // for go:linkname
 
 	kvs "kvs-client"
 )
@@ -194,7 +195,25 @@ func answer(s *session, r request) {
 	fmt.Println(string(line))
 }
 
+//go:linkname seenClock kvs-client.seenClock
+var seenClock func() time.Time
+
+// slowClock is the clock that SlowClock in callers.py describes.
+func slowClock(file string) func() time.Time {
+	began := time.Now()
+	return func() time.Time {
+		skipped, err := os.Stat(file)
+		if err != nil {
+			panic(err)
+		}
+		return began.Add(time.Since(began)/20 + seconds(skipped.Size()).span())
+	}
+}
+
 func main() {
+	if file := os.Getenv("SLOW_CLOCK"); file != "" {
+		seenClock = slowClock(file)
+	}
 	sessions := map[string]*session{}
 	for input := json.NewDecoder(os.Stdin); input.More(); {
 		var r request

@@ -11,6 +11,8 @@ prints one line, `{"id": 7, "result": RESULT}` or `{"id": 7, "error": CODE}`.
 A call with a `deadline` is cancelled after that many seconds, which gives the code `cancelled`.
 Python can only cancel `lock`.
 
+If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py describes.
+
     call       fields                result
     read       key                   {"value": TEXT, "version": VERSION}, or null
     expiry     key                   seconds since 1970, or null
@@ -39,6 +41,7 @@ whatever else the client does not return is null too.
 """
 
 import json
+import os
 import sys
 import threading
 import time
@@ -124,6 +127,9 @@ def answer(db, request):
         print(json.dumps({"id": request["id"], **outcome}), flush=True)
 
 
+if clock := os.environ.get("SLOW_CLOCK"):
+    real = time.monotonic
+    time.monotonic = lambda: real() / 20 + os.path.getsize(clock)
 printing = threading.Lock()
 clients, mirrors, watches = {}, {}, {}
 for request in map(json.loads, sys.stdin):

@@ -1,6 +1,9 @@
 """One table of cases for every client and the command line, on real nodes behind faulty proxies.
 
 The cases mostly wait, so they run concurrently, and each test only reports the result of one.
+
+No case races a timer. A client gets generous timeouts unless the case waits for one of them, and
+a `SlowClock` controls the timers that have no option.
 """
 
 import itertools
@@ -10,20 +13,19 @@ import time
 from collections import namedtuple
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
-from functools import partial, wraps
+from functools import partial
 from uuid import UUID
 
 import pytest
-from callers import LIBRARIES, start_caller, version_of
+from callers import LIBRARIES, PATIENT, SlowClock, start_caller, version_of
 from faults import Proxy
 from rig import PATIENCE, Cluster, eventually
 from rig.nodes import Response
-from rig.skipping import skip
 
 UNKNOWN = {"error": "outcome_unknown"}
-# Seconds after which the command line gives up on a silent node and uses the next one.
-PROBE_TIMEOUT = 2
-CONCURRENT_CASES = 32
+CONCURRENT_CASES = 48
+# The timeout of a case that waits for it to expire. The case's other requests must fit into it.
+TIMEOUT = 20
 # Seconds for which a client sends the `Kvs-Seen` token of a write.
 SEEN_LIFETIME = 30
 
@@ -59,13 +61,23 @@ FAULTS = {
 class Scene:
     """What one case has to itself: a key, a client and its proxies."""
 
-    def __init__(self, stack, number, language, caller, nodes):
-        self.stack, self.language, self.caller = stack, language, caller
+    def __init__(self, stack, number, language, start, caller, nodes):
+        self.stack, self.language, self.start, self.caller = stack, language, start, caller
         # The stranger asks for tokens, and never gets the others' writes.
         self.n1, self.n2, self.stranger = nodes
         self.name = f"case-{number}"
         self.key = f"{self.name}/key"
         self.gate = threading.Lock()
+        self.options = {**PATIENT}  # of the client, which the first call creates
+        if language == "cli":
+            # Its probe of a node gives up after two seconds.
+            self.use_slow_clock()
+
+    def use_slow_clock(self):
+        """Moves the client to a process of its own, so that no other case shares its clock."""
+        self.clock = SlowClock(self.n1.cluster, self.name)
+        self.caller = self.start(**self.clock.variables(self.language))
+        self.stack.callback(self.caller.stop)
 
     def connect(self, *nodes, **options):
         """Gives the client a proxy for each node, and returns them."""
@@ -74,19 +86,8 @@ class Scene:
 
     def call(self, call, **fields):
         url = ",".join(proxy.url for proxy in self.proxies)
-        began = time.monotonic()
-        answer = self.caller(client=self.name, url=url, call=call, **{"key": self.key, **fields})
-        if self.language == "cli" and time.monotonic() - began >= PROBE_TIMEOUT:
-            self.skip_if_a_probe_timed_out()
-        return answer
-
-    def skip_if_a_probe_timed_out(self):
-        """On an overloaded machine, the command line may avoid a node that the case needs."""
-        for proxy in self.proxies:
-            # A probe that succeeds is followed by a request. A slow one may not have been read yet.
-            paths = [one.path for one in proxy.requests]
-            if paths[-1:] == ["/health/live"] or (proxy.fault and not paths):
-                skip(f"{self.name} of the command line", "the machine was too slow for its probe")
+        fields = {"key": self.key, **self.options, **fields}
+        return self.caller(client=self.name, url=url, call=call, **fields)
 
     def result(self, call, **fields):
         answer = self.call(call, **fields)
@@ -152,20 +153,6 @@ class Scene:
         return versions
 
 
-def while_tokens_last(case):
-    @wraps(case)
-    def limited(scene, *arguments):
-        began = time.monotonic()
-        try:
-            case(scene, *arguments)
-        except (AssertionError, KeyError):
-            if time.monotonic() - began < SEEN_LIFETIME:
-                raise
-            skip(case.__name__, "the machine was so slow that the client's tokens expired")
-
-    return limited
-
-
 def fails_once(scene, call, kind, fault, then):
     """The first try fails. Then its node either answers again or is gone, leaving another node."""
     is_strong, is_gone, is_cli = kind == "strong", then == "another node", scene.language == "cli"
@@ -180,6 +167,13 @@ def fails_once(scene, call, kind, fault, then):
         )
     first, second = scene.connect(scene.n1, scene.n2 if is_gone else scene.n1)
     has_happened = Future()
+    is_pinned = not is_strong and (is_cli or call not in ("put", "delete"))
+    timeout = TIMEOUT if fault == "answer late" else 0
+    if timeout:
+        scene.options["timeout"] = timeout
+    if is_pinned and is_gone and call in WRITES and fault != "refused":
+        # No retry can succeed, so the call lasts until the client gives up.
+        scene.options["retry_for"] = timeout + 5
 
     def happen(request):
         with scene.gate:
@@ -192,7 +186,10 @@ def fails_once(scene, call, kind, fault, then):
                 scene.set("rival" if "writes" in fault else before, scene.n2)
         has_happened.set_result(request)
         if fault == "answer late":
-            request.wait_for_hangup(10)
+            # A library times out. The command line is more patient, and gets its answer.
+            if is_cli:
+                scene.clock.advance(10)
+            request.wait_for_hangup(10 if is_cli else PATIENCE)
             return request.response
 
     if fault == "refused":
@@ -215,14 +212,13 @@ def fails_once(scene, call, kind, fault, then):
         return
 
     # A client must find out what happened if it can, and must not guess if it cannot.
-    is_pinned = not is_strong and (is_cli or call not in ("put", "delete"))
     has_rival = fault == "request lost, rival writes"
     if is_cli:
         cannot_know = fault != "refused" and not (is_strong and call == "cas")
     else:
         cannot_know = fault != "refused" and is_pinned and (is_gone or has_rival)
     assert "result" in answer or (cannot_know and answer == UNKNOWN), answer
-    assert answer == UNKNOWN or not cannot_know or fault == "answer late", answer
+    assert answer == UNKNOWN or not cannot_know or (is_cli and fault == "answer late"), answer
     if is_pinned and fault != "refused":
         assert not [one for one in second.requests if one.is_write]
     if not is_cli:
@@ -302,8 +298,8 @@ def a_repeated_put_does_not_bring_back_a_swapped_version(scene):
     scene.settles("A")
 
 
-@while_tokens_last
 def reads_its_own_write_after_a_failover(scene, write, read):
+    scene.use_slow_clock()
     version = scene.set("old", scene.n1)
     scene.stranger.put(f"/kv/{scene.key}", "stale")
     first, *_ = scene.connect(scene.n1, scene.stranger, scene.n2, keeps_connections=False)
@@ -323,8 +319,9 @@ def reads_its_own_write_after_a_failover(scene, write, read):
 
 
 def waits_for_a_lost_write_only_for_a_while(scene, put):
+    scene.use_slow_clock()
     scene.stranger.put(f"/kv/{scene.key}", "stale")
-    first, second, _ = scene.connect(scene.n1, scene.n2, scene.stranger, keeps_connections=False)
+    first, second, last = scene.connect(scene.n1, scene.n2, scene.stranger, keeps_connections=False)
 
     def lose_the_answer(request):
         with scene.gate:
@@ -333,17 +330,23 @@ def waits_for_a_lost_write_only_for_a_while(scene, put):
 
     if put == "already stored":
         first.inject(lose_the_answer)
-    began = time.monotonic()
     scene.result("put", value="new")
     first.stop()
     second.stop()
-    read = lambda: scene.call("read", deadline=4).get("result")
-    assert eventually("the key can be read again", read)["value"] == "stale"
-    assert time.monotonic() - began >= SEEN_LIFETIME
+    # The slow clock needs 100 seconds for the rest of the lifetime.
+    scene.clock.advance(SEEN_LIFETIME - 5)
+    with ThreadPoolExecutor() as pool:
+        read = pool.submit(scene.result, "read")
+        [refusal, *_] = eventually(
+            "the stranger answers", lambda: [it.response for it in last.requests if it.response]
+        )
+        scene.clock.advance(5)
+    assert refusal.json().get("code") == "not_seen_yet"
+    assert read.result()["value"] == "stale"
 
 
-@while_tokens_last
 def keeps_and_sends_only_the_latest_tokens(scene):
+    scene.use_slow_clock()
     [proxy] = scene.connect(scene.n1)
 
     def sent(call, key):
@@ -354,6 +357,7 @@ def keeps_and_sends_only_the_latest_tokens(scene):
         scene.result("put", key=key, value="new")
     tokens = [one.response.headers["kvs-seen"] for one in scene.writes() if one.response[0] < 300]
     assert sent("list", scene.key) == {*tokens[-17:-1]}
+    assert scene.result("list") == {f"{scene.key}/{number}": "new" for number in range(17)}
 
     # It would take a node long to write so many keys.
     outcome = b'{"succeeded":true,"failed":[],"results":[]}'
@@ -395,7 +399,7 @@ def returns_to_its_first_node(scene, key):
 def a_deadline_does_not_move_local_calls(scene):
     first, second = scene.connect(scene.n1, scene.n2)
     first.lasting_fault = lambda it: hang(it) if "/kv/slow" in it.path else it.forward()
-    assert scene.call("read", key="slow", deadline=1, timeout=PATIENCE) == {"error": "cancelled"}
+    assert scene.call("read", key="slow", deadline=1) == {"error": "cancelled"}
     scene.result("update", value="new")
     assert not second.requests
 
@@ -407,21 +411,22 @@ def calls_that_cannot_fail_over_still_leave_a_dead_node(scene, why):
         call = partial(scene.call, "cas", value="new")
     else:
         first.lasting_fault = hang
-        call = partial(scene.call, "read", key=f"{why}/{scene.key}", deadline=3)
+        call = partial(scene.call, "read", key=f"{why}/{scene.key}", deadline=3, timeout=7)
     eventually("a call succeeds", lambda: "result" in call())
 
 
 def uploads_slowly_but_not_to_a_frozen_node(scene):
     frozen, slow = scene.connect(scene.stranger, scene.stranger)
     frozen.lasting_fault, slow.upload_bytes_per_second = hang, 125_000
-    assert scene.result("put", value="x" * 2_000_000, retry_for=PATIENCE)
+    # The upload takes 16 seconds. If the probe before it times out, the client tries again.
+    assert scene.result("put", value="x" * 2_000_000, timeout=7)
     assert len(scene.writes()) == 1 and len(scene.value(scene.stranger)) == 2_000_000
 
 
 def takes_its_timeouts_from_its_options(scene):
     [proxy] = scene.connect(scene.n1)
     proxy.inject(lambda request: request.wait_for_hangup(9) or request.forward())
-    assert scene.result("put", value="new", timeout=PATIENCE, retry_for=0)
+    assert scene.result("put", value="new", retry_for=0)
     proxy.inject(lambda request: None)
     assert scene.call("put", value="new") == UNKNOWN
     assert len(scene.writes()) == 2
@@ -479,7 +484,7 @@ def increments_and_patches_set_a_ttl_only_on_a_new_key(scene, kind):
 def updates_of_one_key_take_turns(scene, kind):
     scene.key = f"{kind}/{scene.key}"
     scene.connect(scene.n1)
-    update = partial(scene.result, "update", value="x", timeout=PATIENCE)
+    update = partial(scene.result, "update", value="x")
     with ThreadPoolExecutor(20) as pool:
         assert {*pool.map(lambda _: len(update()), range(20))} == {*range(1, 21)}
     assert len(scene.writes()) == 20
@@ -490,19 +495,18 @@ def updates_of_one_key_take_turns(scene, kind):
 def a_waiting_update_keeps_its_deadline(scene):
     [proxy] = scene.connect(scene.n1)
     is_over = threading.Event()
-    # A large swap gets five seconds more than the timeout, and the next update's wait does not.
+    # So large a swap gets 100 seconds more than the timeout, and the next update's wait does not.
+    large = "x" * 1_000_000
     proxy.inject(lambda request: is_over.wait(PATIENCE) and request.forward())
-    update = partial(scene.call, "update", timeout=8, retry_for=0)
+    update = partial(scene.call, "update", timeout=TIMEOUT, retry_for=0)
     with ThreadPoolExecutor() as pool:
-        pool.submit(update, value="x" * 37_500)
+        pool.submit(update, value=large)
         eventually("it has the turn", scene.writes)
         cancelled = scene.language == "python" or update(value="y", deadline=0.1)["error"]
         late = update(value="y")
         is_over.set()
-    if "result" in late and len(late["result"]) == 1:
-        skip("a waiting update", "the machine was so slow that the first update timed out")
     assert cancelled in (True, "cancelled") and late == {"error": "update_timeout"}
-    assert update(value="z")["result"].endswith("z")
+    assert update(value="z")["result"].removeprefix(large) == "z"
 
 
 def backs_off_after_a_conflict_on_a_strong_key(scene):
@@ -528,7 +532,7 @@ def a_full_register_fails_at_once(scene):
     for number in range(4):
         assert scene.n1.put(f"/kv/{scene.key}{number}", "x" * 520_000).status == 201
     scene.connect(scene.n1, scene.n2)
-    assert scene.call("put", value="x" * 20_000, timeout=PATIENCE) == {"error": "storage_full"}
+    assert scene.call("put", value="x" * 20_000) == {"error": "storage_full"}
     assert len(scene.writes()) == 1
 
 
@@ -537,7 +541,7 @@ def lists_versions_up_to_a_limit_and_from_the_quorum(scene):
     [proxy] = scene.connect(scene.n2)
     put = lambda key: [key, "x", version_of(scene.n1.put(f"/kv/{key}", "x").json())]
     rows = [put(f"{folder}/{name}") for name in "abc"]
-    assert scene.result("entries", key=folder, quorum=True, timeout=PATIENCE) == rows
+    assert scene.result("entries", key=folder, quorum=True) == rows
     assert scene.result("entries", key=folder, quorum=True, limit=2) == rows[:2]
     assert all("consistency=quorum" in it.path for it in proxy.requests)
     assert scene.call("entries", quorum=True) == {"error": "bad_request"}
@@ -545,7 +549,7 @@ def lists_versions_up_to_a_limit_and_from_the_quorum(scene):
 
 def a_watch_yields_the_values_and_then_the_changes_and_starts_again_after_a_reset(scene):
     first, _ = scene.connect(scene.n1, scene.stranger)
-    key, change = scene.key, partial(scene.result, "watch", key=scene.name, timeout=PATIENCE)
+    key, change = scene.key, partial(scene.result, "watch", key=scene.name)
     before = scene.set("before", scene.n1)
     change()
     assert [change(), change()] == [["put", key, "before", before], ["ready", ""]]
@@ -565,7 +569,7 @@ def a_watch_yields_the_values_and_then_the_changes_and_starts_again_after_a_rese
 
 def a_watch_of_changes_says_when_it_may_have_missed_some(scene):
     first, _ = scene.connect(scene.n1, scene.n2)
-    key, change = scene.key, partial(scene.result, "watch", key=scene.name, timeout=PATIENCE)
+    key, change = scene.key, partial(scene.result, "watch", key=scene.name)
     scene.set("before", scene.n1)
     change(changes_only=True)
     versions = [scene.set(value, scene.n1) for value in ["a", "b"]]
@@ -584,7 +588,7 @@ def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
     busy = Response(429, b"", {})
     refusing.lasting_fault = lambda it: busy if it.path.startswith("/watch") else it.forward()
     dead.stop()
-    assert scene.result("mirror", retry_for=PATIENCE) == {}
+    assert scene.result("mirror") == {}
     missing = Response(404, b"", {})
     last.lasting_fault = lambda it: missing if it.path.startswith("/watch") else it.forward()
     last.hang_up()
@@ -598,21 +602,20 @@ def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
 def a_frozen_node_does_not_use_up_a_wait_for_a_lock(scene):
     frozen, _ = scene.connect(scene.n1, scene.n2)
     frozen.lasting_fault = hang
-    limits = {"wait": 40, "timeout": PATIENCE, "retry_for": PATIENCE}
-    assert scene.result("lock", key=f"strong/{scene.key}", ttl=600, **limits)
+    assert scene.result("lock", key=f"strong/{scene.key}", ttl=600, wait=2 * TIMEOUT)
 
 
 def a_caller_that_gives_up_leaves_no_lock(scene, how):
     """Its request wins after the call has ended."""
     scene.key = f"strong/{scene.key}"
     [proxy] = scene.connect(scene.n1)
-    lock = partial(scene.call, "lock", ttl=600, timeout=PATIENCE)
+    lock = partial(scene.call, "lock", ttl=600)
     scene.set("another holder", scene.n1)
     assert lock(wait=0) == {"error": "lock_timeout"}
     scene.set(None, scene.n1)
     has_ended = threading.Event()
     proxy.lasting_fault = lambda request: has_ended.wait(PATIENCE) and request.forward()
-    assert lock(**{how: 3}) == {"error": "lock_timeout" if how == "wait" else "cancelled"}
+    assert lock(**{how: TIMEOUT}) == {"error": "lock_timeout" if how == "wait" else "cancelled"}
     has_ended.set()
     eventually("the request wins", scene.effects)
     scene.settles(None)
@@ -674,24 +677,19 @@ def outcomes(request, language, project_for):
     """Starts the selected cases of a language, and returns a future for each."""
     tests = [it.callspec.params for it in request.session.items if it.originalname == "test_case"]
     cases = [test["case"] for test in tests if test["language"] == language]
-    # The proxies make the faults. A busy machine must not add its own by timing out a strong request.
-    patient = {"quorum.timeout": "60s"}
-    with Cluster("n1", "n2", settings=patient) as cluster, Cluster("n3", tokens=True) as other:
-        caller = start_caller(language, cluster, project_for)
+    with Cluster("n1", "n2") as cluster, Cluster("n3", tokens=True) as other:
+        start = partial(start_caller, language, cluster, project_for)
+        caller = start()
         nodes = cluster.start() + other.start()
 
         def run(number, function, *arguments):
             with ExitStack() as stack:
-                function(Scene(stack, number, language, caller, nodes), *arguments)
+                function(Scene(stack, number, language, start, caller, nodes), *arguments)
 
         pool = ThreadPoolExecutor(CONCURRENT_CASES)
         futures = {case: pool.submit(run, number, *case) for number, case in enumerate(cases)}
         yield futures
         pool.shutdown(cancel_futures=True)
-    errors = [future.exception() for future in futures.values() if not future.cancelled()]
-    skipped = sum(isinstance(error, pytest.skip.Exception) for error in errors)
-    # One stall of the machine can delay the probe of every case that is running.
-    assert skipped <= CONCURRENT_CASES, "too many probes timed out for the table to mean anything"
 
 
 def all_cases():
@@ -717,7 +715,7 @@ def test_a_late_put_does_not_bring_back_a_swapped_version_by_a_merge(language, p
     n1, n2 = pair
     caller = start_caller(language, n1.cluster, project_for)
     with ExitStack() as stack:
-        scene = Scene(stack, language, language, caller, [n1, n2, None])
+        scene = Scene(stack, language, language, None, caller, [n1, n2, None])
         first, _ = scene.connect(n1, n2)
         first.inject(lambda request: None)
         n1.cut()
