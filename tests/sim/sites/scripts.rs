@@ -4,12 +4,13 @@ use bytes::Bytes;
 use kvs_cluster::site::SiteChange;
 use kvs_core::model::{Content, ContentType, Key};
 use kvs_store::{Change, Lifetime, Write};
+use rand::RngExt;
 
 use super::fleet::{Fleet, scope};
 use super::{SECOND, faults, thief};
 use crate::plan::{Plan, YEAR_US};
 use crate::regressions;
-use crate::topology::Location;
+use crate::topology::{Location, Rate};
 use crate::world::in_virtual_time;
 
 pub const MEMBERS: [usize; 3] = [0, 1, 2];
@@ -194,6 +195,40 @@ fn copies_of_a_metered_site_get_each_others_writes_at_once() {
         script.put(SITE, "shared").await;
         let found = script.fleet.store(SPARE).expect("it is up").record_now(&script.key);
         assert!(found.expect("the disk is good").is_some());
+    });
+}
+
+#[test]
+fn a_site_sends_its_writes_in_each_brief_contact_although_a_download_waits() {
+    in_virtual_time(1, async {
+        let mut plan = far_site();
+        plan.topology.locations[SITE].distance = 3 * SECOND / 10;
+        plan.topology.locations[SITE].rate = Some(Rate::kbit(256, 2 * SECOND));
+        let mut script = Script::begin_with(plan, false).await;
+        script.leave().await;
+        let sale = script.key.clone();
+        // Random bytes, because four contacts must not be enough for them, even with compression.
+        for number in 0..100 {
+            script.key = Key::parse(&format!("config/{number}")).expect("a key");
+            let value: Vec<u8> = (0..8_000).map(|_| script.fleet.rng.random()).collect();
+            script.put(0, value).await;
+        }
+        script.key = sale;
+        for contact in 0..4 {
+            let value = contact.to_string();
+            script.put(SITE, value.clone()).await;
+            // The gaps differ, so that contacts do not keep step with the site's timers.
+            script.fleet.pass(15 * SECOND + contact * 13 * SECOND / 10).await;
+            script.cut_site_from(&[]);
+            script.fleet.pass(5 * SECOND).await;
+            script.leave().await;
+            let found = script.fleet.store(0).expect("it is up").record_now(&script.key);
+            assert_eq!(found.expect("a good disk").expect("a record").body, value);
+        }
+        // A single contact may bring no download, as deploy/docs/KNOWN-ISSUES.md says.
+        let downloaded = script.fleet.store(SITE).expect("it is up").counts().keys - 1;
+        assert!((1..100).contains(&downloaded), "{downloaded} of 100 values have arrived");
+        script.end_with(Some("3")).await;
     });
 }
 
