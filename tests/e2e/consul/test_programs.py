@@ -21,10 +21,13 @@ BLOCK = re.compile(r"```(\w+) (\S+)\n(.*?)```\n(?:→ `(.*?)`)?", re.S)
 INTRODUCTION, *SECTIONS = PAGE.split("\n## ")
 RECIPES = {section.split("\n")[0]: section for section in SECTIONS if "```sh programs" in section}
 
+# `consul lock` relies on a failed read to stop its job before the lock expires.
+USUAL_TIMERS = {"gossip.probe_period": "1s", "quorum.timeout": "5s"}
+
 
 @pytest.fixture
-def nodes():
-    with Cluster("n1", "n2", "n3") as cluster:
+def nodes(request):
+    with Cluster("n1", "n2", "n3", settings=getattr(request, "param", None)) as cluster:
         yield cluster.start()
 
 
@@ -185,6 +188,7 @@ def test_consul_watch_fires_once_for_each_change(nodes):
 
 
 @pytest.mark.parametrize("slots", [1, 2])
+@pytest.mark.parametrize("nodes", [USUAL_TIMERS], indirect=True, ids=["usual timers"])
 def test_consul_lock_never_has_more_holders_than_slots(nodes, slots):
     """Each job logs when it starts and stops. The node of a holder is cut off and healed in turn."""
     events = nodes[0].cluster.home / "events"

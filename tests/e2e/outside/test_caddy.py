@@ -21,7 +21,7 @@ SAMPLE = Path(__file__).parents[3].joinpath(PATH).read_text()
 class Caddy:
     """Runs the sample with the addresses of `cluster`, and verifies the nodes with the file `ca`."""
 
-    def __init__(self, cluster, ca="ca.pem"):
+    def __init__(self, cluster, ca="ca.pem", retry_for=PATIENCE):
         self.cluster, self.port, home = cluster, free_port(), cluster.home
         self.url = f"https://localhost:{self.port}"
         # This stands in for the public CA that signs the proxy's own certificate.
@@ -34,6 +34,7 @@ class Caddy:
         # On a busy machine, Caddy must not take a slow node for dead, or notice a dead node late.
         text = re.sub(r"health_timeout \S+", f"health_timeout {PATIENCE}s", text)
         text = re.sub(r"health_interval \S+", "health_interval 500ms", text)
+        text = re.sub(r"lb_try_duration \S+", f"lb_try_duration {retry_for}s", text)
         (home / "Caddyfile").write_text("{\nadmin off\nauto_https off\n}\n" + text)
         homes = dict.fromkeys(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"], str(home))
         cluster.start_server(["caddy", "run"], self.port, homes)
@@ -55,10 +56,10 @@ class Caddy:
 
 
 @pytest.fixture
-def cluster():
+def cluster(request):
     if "adapt" not in subprocess.getoutput("caddy help"):
         skip(PATH, "Caddy 2 is not installed")
-    with Cluster("n1", "n2", "n3", tokens=True) as cluster:
+    with Cluster("n1", "n2", "n3", tokens=True, settings=getattr(request, "param", None)) as cluster:
         for node in cluster.nodes:
             node.use_tls("kvs.example.org")
         cluster.start()
@@ -74,7 +75,8 @@ def caddy(cluster):
 
 def test_nothing_is_forwarded_to_a_node_from_another_ca(cluster):
     # The nodes' certificates have the right name, so only the CA is wrong.
-    assert Caddy(cluster, ca="public/ca.pem").request("GET", "/health/live").status in (502, 503)
+    caddy = Caddy(cluster, ca="public/ca.pem", retry_for=1)
+    assert caddy.request("GET", "/health/live").status in (502, 503)
 
 
 def test_a_request_needs_a_token(caddy):
@@ -126,6 +128,7 @@ def test_retries_last_until_the_next_health_check():
     assert seconds("lb_try_duration") > seconds("health_interval")
 
 
+@pytest.mark.parametrize("cluster", [{"quorum.timeout": "5s"}], indirect=True, ids=["impatient"])
 def test_the_last_node_serves_all_but_strong_keys(caddy):
     first, second, last = caddy.cluster.nodes
     assert caddy.put("/kv/doc", "1") == 201
