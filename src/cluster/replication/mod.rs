@@ -356,7 +356,11 @@ impl Peers {
             }
         }
         self.up = up;
-        shared.statuses.outages().retain(members);
+        shared.statuses.outages().retain(|id| {
+            let is_listed = members.iter().any(|(member, _)| member.id == id);
+            self.up.contains_key(&id)
+                || (is_listed && shared.statuses.get(id).reach != Reach::Untried)
+        });
     }
 
     /// Marks the store as filled and starts serving, retrying on storage errors.

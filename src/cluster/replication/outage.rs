@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::timing::LONG_PAUSE;
-use kvs_core::model::{Member, MemberState, NodeId};
+use kvs_core::model::{Member, NodeId};
 use kvs_core::proto::membership::MEMBERS_MAX;
 use kvs_runtime::telemetry::{Metrics, PeerLabels};
 
@@ -55,21 +55,11 @@ impl Outages {
         }
     }
 
-    /// Drops the outage of a peer that this node no longer tries to sync with.
-    pub(super) fn forget(&mut self, id: NodeId) {
-        self.remove(id);
-    }
-
-    /// Drops the outages of members that have left the list.
-    pub(super) fn retain(&mut self, members: &[(Member, MemberState)]) {
-        let gone: Vec<_> = self
-            .open
-            .keys()
-            .copied()
-            .filter(|id| members.iter().all(|(member, _)| member.id != *id))
-            .collect();
+    /// Drops the outages of the peers that this node no longer tries to sync with.
+    pub(super) fn retain(&mut self, is_tried: impl Fn(NodeId) -> bool) {
+        let gone: Vec<_> = self.open.keys().copied().filter(|id| !is_tried(*id)).collect();
         for id in gone {
-            self.forget(id);
+            self.remove(id);
         }
     }
 

@@ -77,7 +77,6 @@ impl Statuses {
     /// Forgets what was only true of the last connection to a peer, or of the attempts to make one.
     pub(super) fn disconnected(&self, id: NodeId) {
         self.store.clocks().forget(id);
-        self.outages().forget(id);
         self.change(id, |status| {
             status.reach = Reach::Untried;
             status.is_synced = false;

@@ -1,4 +1,4 @@
-//! Tests recovery from a panic and the sync request timeout.
+//! Tests recovery from a panic, the sync request timeout and the report of an outage.
 
 mod connections;
 
@@ -176,4 +176,20 @@ async fn a_sync_request_has_one_deadline_for_all_peers() {
     let failed: Vec<_> = results.iter().map(|r| (r.id, r.error.as_deref())).collect();
     let late = Some("timed out after 30 s; any running session continues");
     assert_eq!(failed, [2, 3, 4].map(|id| (member(id).id, late)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_outage_lasts_until_a_session_succeeds_or_the_member_is_gone() {
+    let shared = Arc::new(replication(Arc::new(Hangs)).shared());
+    let mut peers = Peers::new(shared.clone(), Arc::new(Hangs));
+    let mut is_reported_while = |state| {
+        peers.follow(&[(member(2), state)]);
+        shared.metrics.text().contains("kvs_peer_unreached{")
+    };
+    shared.statuses.unreached(&member(2), "no answer", "unreachable");
+    // If both nodes dial at once, the first connection may end before the second one arrives.
+    shared.statuses.show_connected(&Connected::from([(member(2).id, member(2))]));
+    shared.statuses.show_connected(&Connected::new());
+    assert!(is_reported_while(MemberState::Alive));
+    assert!(!is_reported_while(MemberState::Stopped));
 }
