@@ -135,8 +135,8 @@ async fn main() -> ExitCode {
     let maximum = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("more descriptors");
     let count = number("KVS_BENCH_SITES", 10_000);
-    let home = support::Testbed::clustered().guarded().set("gossip.probe_period", "1s");
-    let mut cluster = home.set("sync.interval", "10s").cluster(3).await;
+    let home = support::Testbed::clustered().with_default_timers().guarded();
+    let mut cluster = home.cluster(3).await;
     let hub = &cluster.nodes[0];
     for number in 0..SHARED_KEYS {
         spread(hub, &[], &number.to_string()).await;

@@ -31,7 +31,7 @@ const REST: Duration = Duration::from_secs(20);
 async fn main() {
     let sites: u32 = number("KVS_BENCH_SITES", 50);
     let size: u32 = number("KVS_BENCH_BYTES", 500);
-    let hub = Testbed::clustered().node("n1", &[]).await;
+    let hub = Testbed::clustered().with_default_timers().node("n1", &[]).await;
     let link = Relay::to(hub.peer.expect("a peer port")).await;
     let source = Source::new(&[]);
     let write = |n: u64, seed| {

@@ -13,6 +13,9 @@ use super::node::{Node, Place, set};
 use super::wait::{SOON, ensure, eventually};
 
 /// A temporary directory and the settings of its nodes.
+///
+/// The timers whose expiry counts as a failure are generous, so that a stall of the machine changes
+/// no result. A test may shorten one only if it is about that failure.
 pub struct Testbed {
     home: Arc<TempDir>,
     settings: toml::Table,
@@ -29,6 +32,8 @@ impl Testbed {
         let mut settings = toml::Table::new();
         set(&mut settings, "http.listen", "127.0.0.1:0");
         set(&mut settings, "clustering_enabled", false);
+        set(&mut settings, "quorum.timeout", "60s");
+        set(&mut settings, "limits.shutdown_wait", "30s");
         let home = Arc::new(tempfile::tempdir().expect("a temporary directory"));
         Self { home, settings, clustered: false, secure: false, token: None, binary: binary() }
     }
@@ -44,7 +49,7 @@ impl Testbed {
             .set("clustering_enabled", true)
             .set("gossip.listen", "127.0.0.1:0")
             .set("gossip.key_file", secret)
-            .set("gossip.probe_period", "200ms")
+            .set("gossip.probe_period", "3s")
             .set("peer.listen", "127.0.0.1:0")
             .set("sync.interval", "1s")
             .set("sync.bootstrap_wait", "1s")
@@ -92,18 +97,39 @@ impl Testbed {
         self
     }
 
-    /// Probes so rarely that a stall of a few seconds does not count as an outage. A real one then
-    /// takes about 20 seconds to notice.
+    /// Makes members notice an outage in about 3 seconds instead of 20. They then take a stall of the
+    /// machine for an outage too, so the test must not rely on a running member being seen as alive.
     #[must_use]
-    pub fn steady(self) -> Self {
-        self.set("gossip.probe_period", "3s")
+    pub fn detecting_failures(self) -> Self {
+        self.set("gossip.probe_period", "400ms")
+    }
+
+    /// Lets a strong request fail after 10 seconds, for tests that wait for that. A majority that is
+    /// running still has ample time.
+    #[must_use]
+    pub fn losing_its_quorum(self) -> Self {
+        self.set("quorum.timeout", "10s")
+    }
+
+    /// Restores the timers that users have, for benchmarks and for tests of those timers.
+    #[must_use]
+    pub fn with_default_timers(mut self) -> Self {
+        for (part, name) in [
+            ("gossip", "probe_period"),
+            ("limits", "shutdown_wait"),
+            ("quorum", "timeout"),
+            ("sync", "bootstrap_wait"),
+            ("sync", "interval"),
+        ] {
+            self.settings.get_mut(part).and_then(|it| it.as_table_mut()?.remove(name));
+        }
+        self
     }
 
     /// Leaves only the sessions that a test asks for, or that follow a connect or a missed push.
     #[must_use]
     pub fn without_routine_sessions(self) -> Self {
-        // The end of an outage starts a session too.
-        self.steady().set("sync.interval", "1h")
+        self.set("sync.interval", "1h")
     }
 
     /// The path of a file that the nodes share.

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
@@ -17,8 +17,6 @@ use super::wait::{SOON, ensure, eventually};
 
 /// How much of a log to print when a test fails.
 const TAIL_LINES: usize = 60;
-/// Timeout for a graceful shutdown with no requests in flight.
-const STOP_WAIT: Duration = Duration::from_secs(30);
 
 /// The files and the configuration of a node, running or not.
 #[derive(Clone)]
@@ -366,8 +364,20 @@ impl Node {
         assert!(status.success(), "{line}");
     }
 
+    /// Freezes the process. On a busy machine, its threads can run on for a while after the signal,
+    /// so this waits until all of them have stopped.
     pub fn pause(&self) {
         self.signal("STOP");
+        let is_stopped = |thread: fs::DirEntry| {
+            let status = fs::read_to_string(thread.path().join("status"));
+            status.ok().is_none_or(|it| it.contains("(stopped)"))
+        };
+        let threads = || fs::read_dir(format!("/proc/{}/task", self.pid())).expect("its threads");
+        let began = Instant::now();
+        while !threads().flatten().all(is_stopped) {
+            assert!(began.elapsed() < SOON, "{} does not stop", self.place.name);
+            std::thread::sleep(Duration::from_millis(1));
+        }
     }
 
     pub fn resume(&self) {
@@ -397,7 +407,7 @@ impl Node {
     /// Sends SIGTERM and asserts that the node exits with status 0.
     pub async fn stop(&mut self) {
         self.signal("TERM");
-        assert_eq!(self.ended(STOP_WAIT).await, 0, "an orderly stop");
+        assert_eq!(self.ended(SOON).await, 0, "an orderly stop");
     }
 
     /// Restarts a stopped node with the same gossip and peer addresses. The HTTP port changes,

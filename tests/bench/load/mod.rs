@@ -38,12 +38,12 @@ pub fn warm_up_span() -> Duration {
 
 /// Returns a testbed for standalone nodes.
 pub fn alone() -> Testbed {
-    Testbed::alone().guarded()
+    Testbed::alone().with_default_timers().guarded()
 }
 
 /// Returns a cluster's testbed with the default intervals, which the test helpers shorten.
 pub fn clustered() -> Testbed {
-    Testbed::clustered().guarded().set("gossip.probe_period", "1s").set("sync.interval", "10s")
+    Testbed::clustered().with_default_timers().guarded()
 }
 
 /// Maps each run of `keys` consecutive numbers onto all keys, in scattered order.

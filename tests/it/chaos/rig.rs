@@ -55,7 +55,8 @@ impl Rig {
     /// If `is_guarded` is set, clients need HTTPS and a token.
     pub async fn new(seed: u64, is_guarded: bool) -> Self {
         let (proxy, networks, addresses) = network(seed).await;
-        let testbed = Testbed::clustered();
+        // Faults come and go within seconds, and the auditor allows for false suspicions.
+        let testbed = Testbed::clustered().detecting_failures().set("quorum.timeout", "5s");
         let (testbed, token) = match is_guarded {
             true => rotation::guarded(testbed),
             false => (testbed.set("http.insecure", true), String::new()),

@@ -313,7 +313,7 @@ fn the_lock_never_has_two_holders() {
         }
         for round in 0..rounds {
             let (victim, before) = (round % VOTERS, tokens(&rig).len());
-            let holder = start_job(&rig, victim, "3s", "sleep 600");
+            let holder = start_job(&rig, victim, "9s", "sleep 600");
             eventually(SOON, "the first host has the lock", async || {
                 ensure(tokens(&rig).len() > before, String::new)
             })

@@ -3,7 +3,6 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::json;
 
@@ -109,7 +108,7 @@ async fn a_node_makes_backups_by_itself_and_keeps_the_last_ones() {
     let testbed = Testbed::alone().set("backup.every", "10s").set("backup.keep", 1);
     let dir = testbed.file("backups");
     let node = testbed.set("backup.dir", dir).node("n1", &[]).await;
-    eventually(Duration::from_secs(60), "the first backup", async || {
+    eventually(SOON, "the first backup", async || {
         let listed = node.client.get("/admin/backup").await.expect(200).json();
         let backups = listed["backups"].as_array().expect("a list").clone();
         ensure(backups.len() == 1 && backups[0]["scheduled"] == true, || listed.to_string())
@@ -199,7 +198,7 @@ async fn a_hanging_backup_is_reported_and_holds_neither_space_nor_a_stop() {
 #[ignore = "slow"]
 async fn a_backup_that_no_majority_confirms_warns_of_its_strong_keys() {
     let (testbed, dir) = testbed();
-    let mut cluster = testbed.set("quorum.timeout", "2s").cluster(2).await;
+    let mut cluster = testbed.losing_its_quorum().cluster(2).await;
     on(&cluster.nodes[0], &["quorum", "init", "n1"]).expect(0);
     let put = |key| json!({"put": {"key": key, "data_base64": "eA=="}});
     let txn = json!({"success": [put("strong/@bank/a"), put("strong/@bank/b")]});

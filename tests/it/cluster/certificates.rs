@@ -100,7 +100,7 @@ async fn a_member_warns_of_its_ca_a_year_ahead_and_that_it_requires_no_tokens() 
 #[tokio::test]
 #[ignore = "slow"]
 async fn new_certificates_leave_connections_open_and_bad_ones_change_nothing() {
-    let cluster = Testbed::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     // Either node may dial.
     let dialed = || cluster.metric("kvs_peer_dials_total", &[("outcome", "connected")]);

@@ -72,7 +72,7 @@ fn status(node: &Node) -> String {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_whose_clock_disagrees_with_most_is_not_ready_and_says_why() {
-    let Some((cluster, clocks)) = cluster_at(Testbed::clustered().steady(), 3).await else {
+    let Some((cluster, clocks)) = cluster_at(Testbed::clustered(), 3).await else {
         return;
     };
     let off = &cluster.nodes[2];
@@ -311,8 +311,7 @@ async fn timestamps_just_below_2201_stop_nothing_show_in_the_status_and_can_be_r
 
 #[tokio::test]
 async fn a_jump_of_400_days_expires_no_strong_key_of_a_standalone_node() {
-    let testbed =
-        Testbed::clustered().set("clustering_enabled", false).set("quorum.timeout", "60s");
+    let testbed = Testbed::clustered().set("clustering_enabled", false);
     let Some(clocks) = clocks_of(&testbed, 1) else { return };
     let node = place(&testbed, &clocks, 1, &[]).start().await;
     lock(&node, "strong/lock", "me").await.expect(201);

@@ -30,7 +30,7 @@ async fn a_copy_under_another_name_takes_a_new_id_once_and_reports_what_its_form
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_refuses_another_name_until_it_is_replaced_or_repaired() {
-    let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "20s").cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].sees_all_vote().await;
     cluster.nodes[1].stop().await;
@@ -66,9 +66,7 @@ fn second_n2(cluster: &Cluster) -> Place {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_released() {
-    // The original keeps its name only while it is heard, so a stall must not count as silence.
-    // The timeout leaves the successor time to ask for its vote again, if a connection is replaced.
-    let mut cluster = Testbed::clustered().steady().set("quorum.timeout", "20s").cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].stop().await;
     let place = second_n2(&cluster);
@@ -92,7 +90,7 @@ async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_re
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_empty_node_with_a_running_name_exits() {
-    let cluster = Testbed::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     cluster.nodes[1].client.put("/kv/a", "original").await.expect(201);
     cluster.nodes[0].reads("/kv/a", "original").await;
     let place = second_n2(&cluster);
@@ -105,7 +103,7 @@ async fn an_empty_node_with_a_running_name_exits() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_copy_that_connected_while_the_original_was_frozen_exits_when_it_wakes() {
-    let mut cluster = Testbed::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().detecting_failures().cluster(2).await;
     cluster.nodes[1].stop().await;
     let place = second_n2(&cluster);
     copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());

@@ -17,7 +17,7 @@ async fn counts_keys(node: &Node, expected: u64) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_gossip_key_is_replaced_without_losing_a_member_or_a_write() {
-    let testbed = Testbed::clustered().set("sync.bootstrap_wait", "9s");
+    let testbed = Testbed::clustered().detecting_failures().set("sync.bootstrap_wait", "9s");
     let (old, new) = (testbed.file("secret"), testbed.file("n1.secret"));
     fs::copy(&old, &new).expect("copied");
     let mut place = testbed.place("n1", &[]);

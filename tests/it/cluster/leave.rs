@@ -20,7 +20,7 @@ async fn forget(nodes: &[Node], gone: &Node) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_dead_member_is_forgotten_once_it_is_replaced_or_removed() {
-    let mut cluster = Testbed::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().detecting_failures().cluster(3).await;
     let mut old = cluster.nodes.remove(2);
     old.kill();
     let mut place = cluster.testbed.place("n3-again", &[&cluster.nodes[0]]);
@@ -78,7 +78,7 @@ async fn a_node_replicates_before_it_leaves_and_rejoins_with_its_id() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn leaving_with_unreplicated_writes_requires_force() {
-    let mut cluster = Testbed::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().detecting_failures().cluster(2).await;
     cluster.nodes[0].kill();
     let node = &cluster.nodes[1];
     node.client.put("/kv/a", "x").await.expect(201);
@@ -110,7 +110,7 @@ async fn one_stays(nodes: &[Node], path: &str) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn two_voters_of_three_cannot_leave_at_once() {
-    let cluster = Testbed::clustered().steady().cluster(3).await;
+    let cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {
         node.sees_all_vote().await;

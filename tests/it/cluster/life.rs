@@ -19,7 +19,7 @@ fn version(answer: &Answer, joined: &str) -> (u64, std::cmp::Reverse<String>, Uu
 #[tokio::test]
 #[ignore = "slow"]
 async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
-    let testbed = Testbed::clustered().steady().set("storage.tombstones_kept", "1s");
+    let testbed = Testbed::clustered().set("storage.tombstones_kept", "1s");
     let first = testbed.node("n1", &[]).await;
     let second = testbed.node("n2", &[&first]).await;
     // Join through a node other than the original seed.
@@ -28,7 +28,8 @@ async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
     cluster.converged().await;
     cluster.nodes[2].client.put("/kv/a", "x").await.expect(201);
     cluster.nodes[1].client.put("/kv/b", "x").await.expect(201);
-    cluster.nodes[0].client.delete("/kv/b").await.ok_or_later(&cluster.nodes[0]).await;
+    cluster.nodes[0].reads("/kv/b", "x").await;
+    cluster.nodes[0].client.delete("/kv/b").await.expect(200);
     for node in &cluster.nodes {
         eventually(SOON, "the dead record is gone, which moves the fingerprint", async || {
             let view = node.client.cluster().await;
@@ -36,6 +37,7 @@ async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
         })
         .await;
     }
+    cluster.synced().await;
     cluster.converged().await;
     let mut views = Vec::new();
     for node in &cluster.nodes {
@@ -77,31 +79,16 @@ async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
     assert!(views.windows(2).all(|pair| pair[0] == pair[1]), "{views:?}");
 }
 
-trait OrLater {
-    /// Retries a delete until the record has been replicated to this node.
-    async fn ok_or_later(self, node: &Node);
-}
-
-impl OrLater for Answer {
-    async fn ok_or_later(self, node: &Node) {
-        let mut status = self.status;
-        eventually(SOON, "it can be deleted", async || {
-            if status != 200 {
-                status = node.client.delete("/kv/b").await.status;
-            }
-            ensure(status == 200, || status.to_string())
-        })
-        .await;
-    }
-}
-
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() {
-    let mut cluster = Testbed::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().detecting_failures().cluster(3).await;
     let id = cluster.nodes[2].id.clone();
     cluster.nodes[0].client.put("/kv/before", "x").await.expect(201);
     cluster.converged().await;
+    for node in &cluster.nodes[..2] {
+        node.logs(&["INFO", "member n3", "is up"]).await;
+    }
     cluster.nodes[2].kill();
     for node in &cluster.nodes[..2] {
         node.shows(&id, "down").await;
@@ -133,7 +120,7 @@ async fn a_node_that_is_killed_is_shown_down_and_comes_back_with_its_identity() 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_paused_node_catches_up_when_it_resumes() {
-    let cluster = Testbed::clustered().cluster(3).await;
+    let cluster = Testbed::clustered().detecting_failures().cluster(3).await;
     for n in 0..20 {
         cluster.nodes[0].client.put(&format!("/kv/old/{n}"), "old").await.expect(201);
     }
@@ -168,7 +155,7 @@ async fn a_paused_node_catches_up_when_it_resumes() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_still_serves_while_all_others_are_paused() {
-    let cluster = Testbed::clustered().cluster(3).await;
+    let cluster = Testbed::clustered().detecting_failures().cluster(3).await;
     cluster.nodes[0].client.put("/kv/a", "before").await.expect(201);
     cluster.converged().await;
     let (alone, others) = (&cluster.nodes[2], &cluster.nodes[..2]);
@@ -247,7 +234,8 @@ async fn a_graceful_stop_is_visible_immediately() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn members_that_stay_away_leave_the_list_and_are_members_again_when_they_return() {
-    let mut cluster = Testbed::clustered().set("gossip.forget_after", "1s").cluster(3).await;
+    let mut cluster =
+        Testbed::clustered().detecting_failures().set("gossip.forget_after", "1s").cluster(3).await;
     let lists = async |node: &Node, count: usize| {
         eventually(SOON, &format!("it lists {count}"), async || {
             let members = node.client.cluster().await["members"].take();

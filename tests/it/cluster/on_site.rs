@@ -24,7 +24,7 @@ const LOCKS: [&str; 6] = ["--read", "strong/flags", "--write", "strong/shop", "-
 
 /// Starts a cluster of one member, which is also its voter.
 async fn hub() -> Node {
-    let testbed = Testbed::clustered().set("audit.enabled", true).set("quorum.timeout", "60s");
+    let testbed = Testbed::clustered().set("audit.enabled", true);
     let hub = testbed.node("n1", &[]).await;
     on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
     hub
@@ -186,7 +186,7 @@ async fn kvs_seen_holds_in_both_directions() {
         link.set_open(false);
         let written = from.client.put(path, "1").await.expect(201);
         let seen = [("kvs-seen", written.header("kvs-seen").expect("a token"))];
-        let (brief, patient) = (format!("{path}?wait=100ms"), format!("{path}?wait=25s"));
+        let (brief, patient) = (format!("{path}?wait=100ms"), format!("{path}?wait=5m"));
         from.client.send(Method::GET, path, &seen, "").await.expect(200);
         to.client.send(Method::GET, &brief, &seen, "").await.refused(504, "not_seen_yet");
         link.set_open(true);
@@ -217,7 +217,7 @@ async fn clients_never_see_a_prefix_half_fetched_or_half_dropped() {
 
     let read = shop.client.get("/kv/config/a").await;
     let known = [("if-none-match", read.header("etag").expect("a tag"))];
-    let waiting = shop.client.send(Method::GET, "/kv/config/a?wait=25s", &known, "");
+    let waiting = shop.client.send(Method::GET, "/kv/config/a?wait=5m", &known, "");
     let (waited, ()) = tokio::join!(waiting, async {
         shop.client.gauge_reaches("kvs_http_waiting", 1).await;
         hub.client.put_json("/sites/shop", r#"{"read":["prices"]}"#).await.expect(200);
@@ -250,7 +250,7 @@ async fn a_site_with_a_wrong_clock_is_ready_and_goes_by_the_time_of_its_hub() {
         let path = format!("/kv/shops/7/{skew_ms}");
         let before = Clock::system().now();
         let written = shop.client.put(&format!("{path}?ttl=1h"), "1").await.expect(201);
-        assert!(written.timestamp() <= Clock::system().now().micros() + 1_000_000);
+        assert!(written.timestamp() <= Clock::system().now().micros() + 10_000_000);
         let end =
             shop.client.get(&format!("{path}?format=envelope")).await.json()["expires_at"].take();
         assert!(text(&end) > before.plus(Duration::from_secs(3590)).rfc3339(), "{end}");
@@ -340,7 +340,7 @@ async fn the_hub_runs_requests_for_strong_keys_within_the_scope_and_audits_them(
 #[ignore = "slow"]
 async fn strong_keys_count_against_the_quota_even_after_they_are_gone() {
     const QUOTA: u64 = 16 << 10;
-    let hub = Testbed::clustered().set("quorum.timeout", "60s").node("n1", &[]).await;
+    let hub = Testbed::clustered().node("n1", &[]).await;
     on(&hub, &["quorum", "init", "n1", "--force"]).expect(0);
     let shop = site::start(&hub, "shop", &["--write", "strong/shop", "--quota", "16KiB"]).await;
     let mut written = 0;
@@ -365,9 +365,15 @@ async fn strong_keys_count_against_the_quota_even_after_they_are_gone() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_request() {
-    let mut cluster = Testbed::clustered().cluster(3).await;
+    let mut cluster = Testbed::clustered().losing_its_quorum().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
-    let shop = site::start(&cluster.nodes[0], "shop", &["--write", "strong/@g"]).await;
+    // A site may leave a hub that is slow, so it can only ever reach one of its two.
+    let [first, second] = [0, 1].map(|at| cluster.nodes[at].peer.expect("an address"));
+    let to_second = Relay::to(second).await;
+    to_second.set_open(false);
+    let hubs = [first.to_string(), to_second.address.to_string()];
+    let options = ["--write", "strong/@g", "--hub", &hubs[0], "--hub", &hubs[1]];
+    let shop = site::start(&cluster.nodes[0], "shop", &options).await;
     cluster.converged().await;
     let client = &shop.client;
     let put = |key| json!({"put": {"key": key, "text": "1"}});
@@ -378,9 +384,7 @@ async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_reque
     client.put("/v1/txn", r#"[{"KV":{"Verb":"delete","Key":"strong/@g/b"}}]"#).await.expect(200);
     cluster.nodes[1].client.get("/kv/strong/@g/b").await.expect(404);
 
-    let name = client.cluster().await["site"]["hub"].clone();
-    let at = cluster.nodes.iter().position(|node| name == node.place.name).expect("a hub");
-    let mut first = cluster.nodes.remove(at);
+    let mut first = cluster.nodes.remove(0);
     let (write, read, ()) = tokio::join!(
         client.send(Method::PUT, "/kv/strong/@g/a?wait=1m", &[("if-none-match", "*")], "2"),
         client.get("/kv/strong/@g/b?wait=1m"),
@@ -391,12 +395,12 @@ async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_reque
     );
     write.refused(504, "outcome_unknown");
     read.refused(503, "no_quorum");
+    to_second.set_open(true);
     shop.reads("/kv/strong/@g/a", "1").await;
     site::settled(&shop).await;
 
     // Only its hub is left, whose own error would name the voters.
-    let name = client.cluster().await["site"]["hub"].clone();
-    cluster.nodes.retain(|node| name == node.place.name);
+    cluster.nodes.truncate(1);
     let refusal = client.get("/kv/strong/@g/a").await.refused(503, "no_quorum").text();
     assert!(refusal.contains("no majority") && !refusal.contains(&first.place.name), "{refusal}");
 

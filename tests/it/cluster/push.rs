@@ -7,14 +7,11 @@ use bytes::Bytes;
 use crate::support::client::noise;
 use crate::support::{Cluster, SOON, Testbed, ensure, eventually};
 
-/// Much shorter than the one-hour sync interval, so only a push can deliver the write.
-const AT_ONCE: Duration = Duration::from_secs(30);
-
 /// Waits until every node except `from` returns `value` for `path`, or 404 if it is `None`.
 async fn everywhere(cluster: &Cluster, from: usize, path: &str, value: Option<&Bytes>) {
     for node in cluster.nodes.iter().enumerate().filter(|(at, _)| *at != from).map(|(_, n)| n) {
         let what = format!("{path} of node {from} shows on {}", node.place.name);
-        eventually(AT_ONCE, &what, async || {
+        eventually(SOON, &what, async || {
             let read = node.client.get(path).await;
             match value {
                 Some(value) => {
@@ -77,7 +74,7 @@ async fn on_one_clock_a_swap_on_another_node_sees_the_pushed_version() {
     let mut uuid = a.put("/kv/turn", "0").await.expect(201).uuid();
     for (turn, client) in [b, a, b, a, b].into_iter().enumerate() {
         let body = serde_json::json!({ "expected": { "uuid": uuid }, "data": turn });
-        let swapped = eventually(AT_ONCE, "the pushed version can be swapped", async || {
+        let swapped = eventually(SOON, "the pushed version can be swapped", async || {
             let answer = client.post_json("/cas/turn", &body).await;
             ensure(answer.status == 200, || answer.text()).map(|()| answer)
         });
@@ -89,7 +86,7 @@ async fn on_one_clock_a_swap_on_another_node_sees_the_pushed_version() {
 
 #[tokio::test]
 async fn the_lag_of_a_member_is_the_age_of_what_it_has_not_confirmed() {
-    let cluster = Testbed::clustered().cluster(2).await;
+    let cluster = Testbed::clustered().detecting_failures().cluster(2).await;
     let [first, second] = &cluster.nodes[..] else { panic!("two nodes") };
     let lag = async || {
         let metrics = first.client.get("/metrics").await.expect(200).text();

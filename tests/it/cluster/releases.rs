@@ -21,7 +21,7 @@ const UUID: &str = "7c7f3f1e-62a4-4f0f-9f5e-0a4d5f3f6b11";
 const ADDRESS: &str = "127.0.58.1:0";
 
 fn members() -> Testbed {
-    let members = Testbed::clustered().set("sync.serve_alone", true).set("quorum.timeout", "60s");
+    let members = Testbed::clustered().set("sync.serve_alone", true);
     let key = BASE64_STANDARD.encode(SEVENS);
     let secret = format!("format = 1\ngossip_key = \"{key}\"\nsecret = \"{key}\"\n");
     fs::write(members.file("secret"), secret).unwrap();
@@ -130,6 +130,8 @@ async fn read(archive: &Path) {
 
 async fn start_in(mut place: Place, data_dir: &str) -> Node {
     place.set("node.data_dir", data_dir);
+    // The other members are gone.
+    place.set("sync.catch_up_wait", "0s");
     place.start().await
 }
 

@@ -44,7 +44,7 @@ async fn the_command_line_passes_over_a_member_that_is_catching_up() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_single_writer_loses_no_increment() {
-    let testbed = Testbed::clustered().set("gossip.probe_period", "1s").set("sync.interval", "10s");
+    let testbed = Testbed::clustered().with_default_timers();
     let mut nodes: Vec<Node> = Vec::new();
     for name in ["n1", "n2", "n3"] {
         let mut place = testbed.place(name, &Vec::from_iter(nodes.first()));

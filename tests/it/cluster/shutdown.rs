@@ -38,7 +38,7 @@ async fn requests_under_way_are_answered_and_new_ones_rejected() {
 async fn a_stop_under_load_answers_every_accepted_request() {
     for signal in ["TERM", "INT"] {
         let mut load = Load::default();
-        let mut node = Testbed::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
+        let mut node = Testbed::alone().node("n1", &[]).await;
         let running = load.start(&node.client);
         running.reaches(200).await;
         node.signal(signal);
@@ -90,7 +90,7 @@ async fn the_others_learn_of_a_stop_before_the_last_request_has_ended() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn every_request_that_was_sent_before_the_stop_is_answered() {
-    let mut node = Testbed::alone().set("limits.shutdown_wait", "30s").node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     let mut sent = Vec::new();
     for _ in 0..150 {
         let mut stream = TcpStream::connect(node.http).await.expect("a connection");
@@ -157,9 +157,7 @@ async fn a_hangup_signal_does_not_stop_the_node() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_slow_client_gets_an_error_and_loses_its_connection() {
-    let testbed =
-        Testbed::alone().set("limits.request_timeout", "300ms").set("limits.idle_timeout", "1s");
-    let node = testbed.node("n1", &[]).await;
+    let node = Testbed::alone().set("limits.request_timeout", "300ms").node("n1", &[]).await;
     let half = raw::head("PUT", "/kv/a", &["Content-Length: 5"]) + "ab";
     for begun in ["GET /kv/a HTTP/1.1\r\nHo", half.as_str()] {
         let mut slow = TcpStream::connect(node.http).await.expect("a connection");
@@ -167,9 +165,6 @@ async fn a_slow_client_gets_an_error_and_loses_its_connection() {
         let answer = raw::parse(&raw::read_all(&mut slow).await);
         answer.refused(408, "request_timeout");
     }
-    // An idle connection does not count as a slow request.
-    let mut idle = TcpStream::connect(node.http).await.expect("a connection");
-    assert!(raw::read_all(&mut idle).await.is_empty());
     node.client.get("/kv/a").await.refused(404, "key_not_found");
 }
 

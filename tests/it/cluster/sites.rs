@@ -47,7 +47,7 @@ async fn rejoin(mut site: Node, join: &str) -> Node {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_is_added_rekeyed_removed_and_replaced() {
-    let mut cluster = Testbed::clustered().set("audit.enabled", true).steady().cluster(2).await;
+    let mut cluster = Testbed::clustered().set("audit.enabled", true).cluster(2).await;
     let [hub, other] = &mut cluster.nodes[..] else { unreachable!() };
     for key in ["config/a", "secret"] {
         other.client.put(&format!("/kv/{key}"), "1").await.expect(201);
@@ -181,7 +181,7 @@ async fn a_report_outside_the_scope_can_be_dismissed_but_not_restored() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn lost_writes_are_resolved_on_another_member_while_the_site_is_away() {
-    let cluster = Testbed::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let [hub, other] = &cluster.nodes[..] else { unreachable!() };
     let (mut van, link) = van_of(hub, &["--write", "van"]).await;
     link.set_open(false);
@@ -271,7 +271,7 @@ async fn two_copies_of_a_site_both_sync_and_the_operator_is_told() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_only_member_is_replaced_without_touching_its_site() {
-    let members = Testbed::clustered().steady();
+    let members = Testbed::clustered();
     let mut old = members.node("n1", &[]).await;
     let van = site::start(&old, "van", &["--write", "van"]).await;
     let new = members.node("n2", &[&old]).await;

@@ -82,9 +82,8 @@ async fn no_increment_is_lost_or_counted_twice_while_each_voter_is_emptied() {
 #[ignore = "slow"]
 async fn rolling_restarts_fail_no_request_through_a_running_node() {
     // The short run may share its machine. The long one uses the default timeouts.
-    let timeout = if scale() == 1 { "30s" } else { "5s" };
-    let testbed = Testbed::clustered().set("gossip.probe_period", "1s");
-    let testbed = testbed.set("quorum.timeout", timeout).set("limits.shutdown_wait", timeout);
+    let testbed = Testbed::clustered();
+    let testbed = if scale() == 1 { testbed } else { testbed.with_default_timers() };
     let mut cluster = founded(testbed, 4).await;
     let targets: Vec<_> = cluster.nodes.iter().map(|it| RwLock::new(it.client.clone())).collect();
     let (counted, is_over) = (AtomicUsize::new(0), AtomicBool::new(false));
@@ -121,7 +120,7 @@ async fn rolling_restarts_fail_no_request_through_a_running_node() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_voters_can_be_replaced_and_recovered() {
-    let mut cluster = founded(Testbed::clustered(), 4).await;
+    let mut cluster = founded(Testbed::clustered().losing_its_quorum(), 4).await;
     cluster.nodes[3].client.put("/kv/strong/a", "1").await.expect(201);
     on(&cluster.nodes[0], &["quorum", "set", "n1,n9"]).failed(1, &["n9 does not answer"]);
     on(&cluster.nodes[0], &["quorum", "recover", "n1"]).expect(1);
@@ -161,7 +160,7 @@ async fn the_voters_can_be_replaced_and_recovered() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn retiring_the_spare_voter_is_not_silent() {
-    let cluster = founded(Testbed::clustered().steady(), 3).await;
+    let cluster = founded(Testbed::clustered(), 3).await;
     let left = on(&cluster.nodes[2], &["leave", "n3"]).expect(0);
     assert!(left.err.contains("with 2 of 3 voting, strong keys stop if one more fails"));
 }
@@ -183,8 +182,7 @@ async fn a_voter_serves_a_member_with_a_much_shorter_timeout() {
 #[ignore = "slow"]
 async fn a_recovery_waits_until_the_lost_voters_are_down() {
     // Gossip takes longer to notice the loss than the quorum does.
-    let testbed = Testbed::clustered().set("quorum.timeout", "1s").set("gossip.probe_period", "1s");
-    let mut cluster = founded(testbed, 3).await;
+    let mut cluster = founded(Testbed::clustered().losing_its_quorum(), 3).await;
     cluster.nodes[1].kill();
     cluster.nodes[2].kill();
     on(&cluster.nodes[0], &["quorum", "recover", "n1", "--force"]).expect(0);
@@ -350,7 +348,7 @@ async fn a_quorum_begins_only_once_and_only_on_request() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_that_was_set_back_is_noticed_and_a_recovery_keeps_the_write() {
-    let mut cluster = founded(Testbed::clustered(), 4).await;
+    let mut cluster = founded(Testbed::clustered().losing_its_quorum(), 4).await;
     for node in &mut cluster.nodes {
         node.place.bear("have lost strong writes");
     }

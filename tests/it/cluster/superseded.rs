@@ -13,7 +13,7 @@ use crate::support::{Node, SOON, Testbed, client::text, ensure, eventually};
 
 /// Starts two nodes whose peer ports can be blocked.
 async fn two() -> (Node, Node, [Relay; 2]) {
-    let testbed = Testbed::clustered();
+    let testbed = Testbed::clustered().detecting_failures();
     let (a, to_a) = behind_a_relay(&testbed, "n1", &[], true).await;
     let (b, to_b) = behind_a_relay(&testbed, "n2", &[&a], true).await;
     converged(&[&a, &b], SOON).await;

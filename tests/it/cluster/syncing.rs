@@ -3,13 +3,13 @@
 use std::net::UdpSocket;
 
 use futures_util::future::join_all;
-use kvs_runtime::clock::Clock;
-use rand::Rng;
 use reqwest::Method;
 use serde_json::json;
 
+use super::unreached::behind_a_relay;
+use crate::support::client::noise;
 use crate::support::node::Place;
-use crate::support::relay::{free_port, free_port_on};
+use crate::support::relay::{Link, free_port, free_port_on};
 use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
 #[tokio::test]
@@ -85,15 +85,15 @@ async fn a_node_that_joins_shows_nothing_before_it_has_the_data() {
 #[ignore = "slow"]
 async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     const VALUES: u64 = 400;
-    let testbed = Testbed::clustered();
-    let first = testbed.node("n1", &[]).await;
-    let mut value = vec![0; 256 << 10];
+    const VALUE_BYTES: usize = 50_000;
+    let testbed = Testbed::clustered().detecting_failures();
+    let (first, link) = behind_a_relay(&testbed, "n1", &[], true).await;
     for n in 0..VALUES {
-        // Incompressible values.
-        Clock::system().rng().fill_bytes(&mut value);
-        first.client.put(&format!("/kv/{n}"), value.clone()).await.expect(201);
+        first.client.put(&format!("/kv/{n}"), noise(VALUE_BYTES, n)).await.expect(201);
     }
-    let second = testbed.node("n2", &[&first]).await;
+    // Over this link, which is the only one between the nodes, the session would take 200 seconds.
+    link.set(Link { bytes_per_second: Some(100_000), ..Link::default() });
+    let (second, _blocked) = behind_a_relay(&testbed, "n2", &[&first], false).await;
     eventually(SOON, "it has a part", async || {
         let keys = second.client.cluster().await["keys"].clone();
         ensure(keys != 0, || "it has nothing".to_owned())
@@ -114,12 +114,9 @@ async fn a_node_killed_during_its_first_session_does_not_serve_a_part() {
     let keys = cluster["keys"].as_u64().expect("a number");
     assert!((1..VALUES).contains(&keys), "{keys} keys: it was not killed in the middle");
     second.client.get("/kv/0").await.refused(503, "syncing");
+    link.set(Link::default());
     first.resume();
-    eventually(SOON, "it serves", async || {
-        let answer = second.client.get("/health/ready").await;
-        ensure(answer.status == 200, || answer.text())
-    })
-    .await;
+    second.serves().await;
     for n in 0..VALUES {
         second.client.head(&format!("/kv/{n}")).await.expect(200);
     }
@@ -196,7 +193,7 @@ async fn only_a_node_that_has_served_a_cluster_does_not_wait_for_new_seeds() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_that_returns_with_a_quorum_of_its_own_grants_nothing() {
-    let mut cluster = Testbed::clustered().set("quorum.timeout", "60s").cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put("/kv/strong/lock", "held").await.expect(201);
     // The first node has no seeds, so it only finds out when the others dial it.

@@ -45,7 +45,7 @@ async fn is_locked_out(thief: &Node, nodes: &[Node]) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_runbook_locks_out_a_thief_who_is_connected() {
-    let testbed = Testbed::clustered();
+    let testbed = Testbed::clustered().detecting_failures();
     let read = |name: &str| fs::read_to_string(testbed.file(name)).expect("it is there");
     let write = |name: &str, text: &str| fs::write(testbed.file(name), text).expect("written");
     let (first, secret) = first_node(&testbed).await;
@@ -91,7 +91,7 @@ async fn the_runbook_locks_out_a_thief_who_is_connected() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn gossip_alone_neither_displaces_a_member_nor_delays_a_rotation() {
-    let (testbed, own) = (Testbed::clustered(), Testbed::clustered());
+    let (testbed, own) = (Testbed::clustered().detecting_failures(), Testbed::clustered());
     let (first, secret) = first_node(&testbed).await;
     // The thief has the secret file, a CA of his own, and an older data directory than the real n2.
     let mut place = own.place("n2", &[&first]);

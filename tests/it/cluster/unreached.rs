@@ -28,7 +28,7 @@ async fn error_about(node: &Node, other: &str) -> Value {
 #[tokio::test]
 #[ignore = "slow"]
 async fn an_empty_node_with_a_foreign_certificate_waits_unless_told_to_serve_alone() {
-    let (testbed, others) = (Testbed::clustered().steady(), Testbed::clustered());
+    let (testbed, others) = (Testbed::clustered(), Testbed::clustered());
     let cluster = testbed.cluster(2).await;
     cluster.nodes[0].client.put("/kv/a", "x").await.expect(201);
     others.certify("n3");
@@ -125,7 +125,7 @@ async fn a_node_reports_why_each_seed_is_unreachable() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn stale_state_is_not_shown_as_current() {
-    let testbed = Testbed::clustered();
+    let testbed = Testbed::clustered().detecting_failures();
     let (a, to_a) = behind_a_relay(&testbed, "n1", &[], true).await;
     let (b, to_b) = behind_a_relay(&testbed, "n2", &[&a], true).await;
     let (a, b, relays) = (&a, &b, [to_a, to_b]);
@@ -170,7 +170,7 @@ async fn stale_state_is_not_shown_as_current() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_that_is_cut_off_does_not_look_healthy() {
-    let testbed = Testbed::clustered();
+    let testbed = Testbed::clustered().detecting_failures();
     let mut seed = testbed.node("n1", &[]).await;
     let node = testbed.node("n2", &[&seed]).await;
     converged(&[&seed, &node], SOON).await;

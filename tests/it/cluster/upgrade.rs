@@ -255,7 +255,7 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
         return skip("an upgrade needs the previous release; run: tests/long.sh upgrade");
     };
     let builds @ [old, new] = &[old, binary()];
-    let cluster = Testbed::clustered().steady().running(old.clone()).cluster(3).await;
+    let cluster = Testbed::clustered().running(old.clone()).cluster(3).await;
     let mut nodes = cluster.nodes;
     nodes[0].init_quorum().await;
     nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
@@ -316,7 +316,7 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn a_stopping_hub_hands_its_sites_over() {
-    let mut cluster = Testbed::clustered().steady().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
     let shop = site::start(&cluster.nodes[0], "shop", &SCOPE).await;

@@ -176,7 +176,7 @@ async fn a_refused_start_leaves_the_files_that_a_repair_needs() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_voter_without_its_log_and_its_watermark_is_damaged() {
-    let mut cluster = Testbed::clustered().set("quorum.timeout", "20s").cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].sees_all_vote().await;
     // This moves its id and its seat out of the log.

@@ -21,7 +21,7 @@ async fn start(testbed: &Testbed) -> Option<(Node, Stalls)> {
 
 #[tokio::test]
 async fn cached_reads_and_gossip_go_on_while_other_reads_hang() {
-    let testbed = Testbed::clustered();
+    let testbed = Testbed::clustered().detecting_failures();
     let Some((mut n1, stalls)) = start(&testbed).await else { return };
     n1.serves().await;
     n1.client.put("/quorum", r#"{"voters":["n1"],"init":true,"force":true}"#).await.expect(200);
