@@ -19,7 +19,8 @@ import (
 var ctx = context.Background()
 
 func main() {
-	db, err := kvs.FromEnv()
+	// A stall of the machine must not look like the failure of a node.
+	db, err := kvs.FromEnv(kvs.WithTimeout(time.Minute), kvs.WithRetryFor(time.Minute))
 	check(err)
 	switch key := os.Args[2]; os.Args[1] {
 	case "values":

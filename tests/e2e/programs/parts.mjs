@@ -5,7 +5,8 @@ import { once } from 'node:events';
 import { setTimeout as sleep } from 'node:timers/promises';
 import { Client, KvsError } from 'kvs-client';
 
-const db = new Client();
+// A stall of the machine must not look like the failure of a node.
+const db = new Client({ timeout: 60, retryFor: 60 });
 const [action, key] = process.argv.slice(2);
 try {
   if (action === 'values') {

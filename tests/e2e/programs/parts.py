@@ -17,7 +17,8 @@ def print_keys(mirror):
         raise ValueError if "app/good" in mirror.all() else SystemExit
 
 
-db = kvs_client.Client()
+# A stall of the machine must not look like the failure of a node.
+db = kvs_client.Client(timeout=60, retry_for=60)
 action, key = sys.argv[1:]
 try:
     if action == "values":

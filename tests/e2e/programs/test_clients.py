@@ -5,6 +5,7 @@ import re
 import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from decimal import Decimal
 from urllib.parse import quote
@@ -13,7 +14,7 @@ import pytest
 from callers import Program
 from faults import Proxy
 from projects import ROOT, SUFFIXES, TOOLS, rust_example
-from rig import Cluster, Uplink, eventually
+from rig import DETECTING_FAILURES, Cluster, Uplink, eventually
 from rig.skipping import skip
 
 FAULTS = {
@@ -23,12 +24,18 @@ FAULTS = {
 }
 
 
-@pytest.fixture
-def nodes():
-    with Cluster("n1", "n2", "n3", tokens=True) as cluster:
+@contextmanager
+def three_nodes(settings=None):
+    with Cluster("n1", "n2", "n3", tokens=True, settings=settings) as cluster:
         for node in cluster.nodes:
             node.use_tls()
         yield cluster.start()
+
+
+@pytest.fixture
+def nodes(request):
+    with three_nodes(getattr(request, "param", None)) as nodes:
+        yield nodes
 
 
 @pytest.mark.parametrize("language", [*SUFFIXES, "rust"])
@@ -90,19 +97,33 @@ def test_the_till_in_the_guide_works_on_a_site_that_is_offline(project):
         hub.reads("shops/7/till-1", "6")
 
 
-@pytest.mark.parametrize("fault", FAULTS)
-def test_a_worker_outlives_its_first_node(project, nodes, fault):
+def test_a_worker_outlives_its_first_node(project):
+    """Each fault has its own cluster. They run at once, because they mostly wait for a renewal."""
+    command = project["worker"]
+
+    def run(fault):
+        with three_nodes(DETECTING_FAILURES if fault == "cut off" else None) as nodes:
+            outlive(command, nodes, fault)
+
+    with ThreadPoolExecutor() as pool:
+        for running in [pool.submit(run, fault) for fault in FAULTS]:
+            running.result()
+
+
+def outlive(command, nodes, fault):
     first, second, _ = nodes
     first.put("/kv/config/stage", "green")
-    worker = Program(nodes, project["worker"])
+    for node in nodes:
+        node.reads("config/stage", "green")
+    worker = Program(nodes, command)
     token = worker.prints(r"\d+ 3 green").split()[0]
-    rival = Program(nodes, project["worker"])
+    rival = Program(nodes, command)
     FAULTS[fault](first)
     second.put("/kv/config/stage", "blue")
     worker.prints(".* blue")
     version = lambda: int(second.get("/kv/strong/leader").headers.get("kvs-timestamp", 0))
-    before = eventually("the lock is held", version)
-    eventually("the lock is renewed", lambda: version() > before)
+    before = eventually(f"the lock is held when n1 is {fault}", version)
+    eventually(f"the lock is renewed when n1 is {fault}", lambda: version() > before)
     assert rival.lines() == []
     second.put("/kv/config/stage", "done")
     assert {line.split()[0] for line in worker.finish()} == {token}
@@ -213,6 +234,7 @@ def test_a_holder_learns_that_it_has_lost_its_lock(project, nodes):
     assert robbed.finish()[-1] == cut_off.finish()[-1] == "lock_lost"
 
 
+@pytest.mark.parametrize("nodes", [DETECTING_FAILURES], ids=["detecting"], indirect=True)
 def test_a_mirror_takes_the_keys_of_its_next_node_and_ends_with_its_token(project, nodes):
     first, second, _ = nodes
     token = first.cluster.token("read:app")

@@ -1,13 +1,14 @@
 """The commands that run for long behave as the libraries do."""
 
 import pytest
-from callers import Program
-from rig import Cluster, eventually
+from callers import Program, SlowClock
+from rig import DETECTING_FAILURES, Cluster, eventually
 
 
 @pytest.fixture
-def nodes():
-    with Cluster("n1", "n2", "n3", tokens=True) as cluster:
+def nodes(request):
+    settings = getattr(request, "param", None)
+    with Cluster("n1", "n2", "n3", tokens=True, settings=settings) as cluster:
         yield cluster.start()
 
 
@@ -25,7 +26,7 @@ def test_a_watch_and_a_lock_outlast_their_token(nodes):
     variables = {"KVS_TOKEN": "", "KVS_TOKEN_FILE": str(file)}
     watch = kvs([node], "watch", "app", **variables)
     job = "echo held; until test -e done; do sleep 0.1; done"
-    lock = kvs([node], "lock", "strong/l", "--", "sh", "-c", job, **variables)
+    lock = kvs([node], "lock", "strong/l", "--ttl", "60s", "--", "sh", "-c", job, **variables)
     watch.prints("ready")
     lock.prints("held")
     file.write_text(second := new_token())
@@ -38,20 +39,27 @@ def test_a_watch_and_a_lock_outlast_their_token(nodes):
     # This time, the new token comes late.
     revoke(second)
     node.put("/kv/app/a", "new")
-    eventually("it is refused", lambda: "401" in node.get("/metrics").body.decode())
+    eventually("it is refused", lambda: '"401"' in node.get("/metrics").body.decode())
     file.write_text(new_token())
     watch.prints("put +app/a +new")
 
 
+@pytest.mark.parametrize("nodes", [DETECTING_FAILURES], ids=["detecting"], indirect=True)
 def test_a_watch_leaves_a_member_that_is_cut_off(nodes):
     first, second, _ = nodes
     first.put("/kv/flags/a", "on")
     second.reads("flags/a", "on")
-    watch, changes = kvs(nodes, "watch", "flags"), kvs(nodes, "watch", "flags", "--changes-only")
+    # The commands look for a better node every two seconds, which only pass when the test is ready.
+    clock = SlowClock(first.cluster, "watch")
+    start = lambda *options: kvs(nodes[:2], "watch", "flags", *options, **clock.variables("cli"))
+    watch, changes = start(), start("--changes-only")
     watch.prints("ready")
     eventually("both watch", lambda: "kvs_watchers 2" in first.get("/metrics").body.decode())
     first.cut()
     second.put("/kv/flags/a", "off")
+    is_connected = lambda: first.get("/health/readable").json()["replication"]["connected"]
+    eventually("the first node knows that it is cut off", lambda: not is_connected())
+    clock.advance(2)
     events = lambda it: [" ".join(line.split()[:3]) for line in it.lines()]
     reset = "reset changes may"
     expected = ["put flags/a on", "ready", reset, "put flags/a off", "ready"]

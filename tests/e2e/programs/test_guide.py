@@ -6,7 +6,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from callers import Program
+from callers import Program, SlowClock
 from faults import Proxy
 from rig import ENVIRONMENT, PATIENCE, Cluster, binary, eventually, free_port, request
 
@@ -43,6 +43,10 @@ def test_the_feature_flags_are_served_while_a_write_hangs(project, node):
 
 @written_in("go")
 def test_a_leader_hands_over_and_a_standby_stops(project, node):
+    # This lease outlasts the test, so neither a stall nor an expiry can change the leader.
+    source = project.home / "leader.go"
+    before, after = source.read_text().split("15*time.Second")
+    source.write_text(f"{before}time.Hour{after}")
     leader = Program([node], project["leader"])
     token = leader.prints(r"leading with token \d+")
     standby, successor = [Program([node], project["leader"]) for _ in range(2)]
@@ -54,9 +58,15 @@ def test_a_leader_hands_over_and_a_standby_stops(project, node):
     assert node.get("/kv/strong/leader").status == 404
 
 
+def start_limiter(project, node, **variables):
+    """With a slow clock, the limiter's deadline of 10 seconds is not a test of the machine."""
+    clock = SlowClock(node.cluster, "limiter").variables("javascript")
+    return Program([node], project["limiter"], PORT="0", **clock, **variables)
+
+
 @written_in("javascript")
 def test_two_rate_limiters_share_one_limit_in_each_window(project, node):
-    servers = [Program([node], project["limiter"], PORT="0") for _ in range(2)]
+    servers = [start_limiter(project, node) for _ in range(2)]
     ports = [int(it.prints(r"listening on \d+").split()[-1]) for it in servers]
     counter = "strong/rate/127.0.0.1"
     for _ in range(2):
@@ -73,7 +83,7 @@ def test_two_rate_limiters_share_one_limit_in_each_window(project, node):
 @written_in("javascript")
 def test_the_rate_limiter_answers_a_burst(project, node):
     with Proxy(node) as proxy:
-        server = Program([node], project["limiter"], PORT="0", KVS_URL=proxy.url)
+        server = start_limiter(project, node, KVS_URL=proxy.url)
         port = int(server.prints(r"listening on \d+").split()[-1])
         with ThreadPoolExecutor(100) as pool:
             statuses = pool.map(lambda _: request(port, "GET", "/").status, range(100))
@@ -97,14 +107,22 @@ def test_workers_run_each_job_once_and_release_their_locks(project, node):
     add = lambda numbers: [node.put(f"/kv/strong/jobs/{it}", f"job {it}") for it in numbers]
     keys = lambda folder: node.get(f"/scan/strong/{folder}?consistency=quorum").json()["items"]
     add(range(20))
-    workers = [Program([node], project["jobs"]) for _ in range(2)]
-    for worker in workers:
-        worker.prints("waiting for jobs")
-    add(range(20, 30))
-    eventually("the queue is empty", lambda: not keys("jobs"))
-    lines = [line for it in workers for line in it.stop() if line != "waiting for jobs"]
+    with Proxy(node) as proxy:
+        workers = [Program([node], project["jobs"], KVS_URL=proxy.url) for _ in range(2)]
+        for worker in workers:
+            worker.prints("waiting for jobs")
+        add(range(20, 30))
+        eventually("the queue is empty", lambda: not keys("jobs"))
+        # The keys would not show this: a lock also expires, and a stopping worker may leave one.
+        released = lambda: {it.path for it in proxy.requests if is_release(it)}
+        eventually("each job's lock is released", lambda: len(released()) == 30)
+        lines = [line for it in workers for line in it.stop() if line != "waiting for jobs"]
     assert sorted(lines) == sorted(f"running job {it}" for it in range(30))
-    assert not keys("running")
+
+
+def is_release(request):
+    has_succeeded = request.response and request.response.status == 200
+    return has_succeeded and "/running/" in request.path and b'"delete"' in request.body
 
 
 @written_in("python")

@@ -67,7 +67,7 @@ with db.lock("strong/lock", ttl=600) as lock:
 ASYNC_LOCKS = """
 import asyncio, kvs_client
 
-db = kvs_client.AsyncClient()
+db = kvs_client.AsyncClient(timeout=90, retry_for=90)
 
 async def count():
     async with db.lock("strong/async/lock", ttl=600):
@@ -91,7 +91,10 @@ async def main():
         await asyncio.sleep(0)
     await asyncio.wait([*waiters, holder])
     await asyncio.gather(*(count() for _ in range(10)))
-    assert (await db.get("async/count"), await db.get("strong/async/lock")) == (10, None)
+    assert await db.get("async/count") == 10
+    # A cancelled waiter's last request may still win, but the client must then release the lock.
+    while await db.get("strong/async/lock"):
+        await asyncio.sleep(0.05)
 
 asyncio.run(main())
 """
@@ -99,7 +102,7 @@ asyncio.run(main())
 ASYNC_CALLS = """
 import asyncio, contextlib, inspect, kvs_client
 
-db = kvs_client.AsyncClient()
+db = kvs_client.AsyncClient(timeout=90, retry_for=90)
 
 async def add(count):
     await asyncio.sleep(0)

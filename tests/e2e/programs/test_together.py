@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 
 import pytest
-from callers import LIBRARIES, start_caller
+from callers import LIBRARIES, PATIENT, start_caller
 from faults import Proxy
 from rig import PATIENCE, Cluster, Uplink, eventually
 from rig.nodes import Response
@@ -27,6 +27,8 @@ RECOVERY_MAX = 30 if MINUTES else PATIENCE
 MOVE_MAX = 8
 # How many updates of one key, and how many increments, a process starts at once.
 BURST = 20
+# How many probes in a row a node must pass before a client returns to it.
+PROBES_TO_RETURN = 5
 NUMBERS = itertools.count()
 
 
@@ -89,8 +91,8 @@ def all_eventually(processes, what, condition, limit=PATIENCE):
 
 @pytest.fixture
 def nodes():
-    # These are the defaults, which the rig shortens.
-    settings = {"gossip.probe_period": "1s", "sync.interval": "10s"}
+    # These tests are about outages, so the nodes have the timers that users have.
+    settings = {"gossip.probe_period": "1s", "sync.interval": "10s", "quorum.timeout": "5s"}
     with Cluster("n1", "n2", "n3", tokens=True, settings=settings) as cluster:
         cluster.admin = cluster.token("admin", expires="7d")
         nodes = cluster.start()
@@ -112,18 +114,29 @@ def start(nodes, project_for):
 
 
 def test_a_member_that_is_cut_off_keeps_only_the_local_calls_that_it_has(nodes, start):
-    n1, n2, _ = nodes
-    staying, moved = start(nodes, timeout=30), start(nodes)
-    n1.stop()
-    assert all(each(moved, lambda it: it.writes_to(n2)))
-    n1.cut()
-    eventually("n1 is ready", n1.start().is_ready)
-    each(staying, lambda it: it.result("update", f"strong/{it.name}", value="x"))
-    assert all(each(staying, lambda it: it.writes_to(n1) and not it.result("connected")))
-    time.sleep(MOVE_MAX)
-    assert not any(each(moved, lambda it: it.writes_to(n1)))
-    n1.heal()
-    all_eventually(moved, "returns", lambda it: it.writes_to(n1) and it.result("connected"))
+    n1, n2, n3 = nodes
+    with ExitStack() as stack:
+        staying = start(nodes, **PATIENT)
+        # A proxy counts the probes of each client that has moved.
+        proxies = [stack.enter_context(Proxy(n1)) for _ in LIBRARIES]
+        moved = [
+            Process(it.language, it.caller, [proxy, n2, n3], **PATIENT)
+            for it, proxy in zip(staying, proxies)
+        ]
+        n1.stop()
+        assert all(each(moved, lambda it: it.writes_to(n2)))
+        n1.cut()
+        eventually("n1 is ready", n1.start().is_ready)
+        for proxy in proxies:
+            proxy.requests.clear()
+        each(staying, lambda it: it.result("update", f"strong/{it.name}", value="x"))
+        assert all(each(staying, lambda it: it.writes_to(n1) and not it.result("connected")))
+        # A client that had returned would not go on probing.
+        is_still_probing = lambda proxy: len(proxy.requests) > PROBES_TO_RETURN + 1
+        eventually("they keep probing n1", lambda: all(map(is_still_probing, proxies)))
+        assert not any(each(moved, lambda it: it.writes_to(n1)))
+        n1.heal()
+        all_eventually(moved, "returns", lambda it: it.writes_to(n1) and it.result("connected"))
 
 
 def test_a_stream_leaves_a_cut_off_member_only_for_a_better_one_and_never_a_site(nodes, start):
@@ -134,26 +147,31 @@ def test_a_stream_leaves_a_cut_off_member_only_for_a_better_one_and_never_a_site
         "shop", cluster.kvs("--url", n2.url, "--token", cluster.admin, *terms)
     )
     site.reads("flags/a", "first")
-    movers = start([n1, site, n3], timeout=30)
-    also = lambda *targets: [Process(it.language, it.caller, targets, timeout=30) for it in movers]
-    on_site, stuck = also(site, n3), also(n1, site)
-    all_eventually(movers + on_site + stuck, "has the flag", lambda it: it.mirrors("first"))
-    caches = [Cache(it, "flags") for it in movers]
+    on_site = start([site, n3], **PATIENT)
+    all_eventually(on_site, "has the flag", lambda it: it.mirrors("first"))
     uplink.is_cut = True
     all_eventually(on_site, "knows that it is offline", lambda it: not it.result("connected"))
+    # These start only now. Earlier, a stall that cut n1 off would have moved them to the site.
+    also = lambda *targets: [Process(it.language, it.caller, targets, **PATIENT) for it in on_site]
+    movers, stuck = also(n1, site, n3), also(n1, site)
+    all_eventually(movers + stuck, "has the flag", lambda it: it.mirrors("first"))
+    caches = [Cache(it, "flags") for it in movers]
     n1.cut()
     n1.put("/kv/flags/a", "only on n1")
     n3.put("/kv/flags/a", "second")
     all_eventually(movers, "moves", lambda it: it.mirrors("second"))
     all_eventually(caches, "moves", lambda it: it.values == {"flags/a": "second"})
+    all_eventually(movers, "is connected", lambda it: it.result("mirror_connected"))
+    all_eventually(stuck, "follows n1", lambda it: it.mirrors("only on n1"))
+    all_eventually(stuck, "knows that n1 is cut off", lambda it: not it.result("mirror_connected"))
     time.sleep(MOVE_MAX)
-    assert all(it.mirrors("second") and it.result("mirror_connected") for it in movers)
+    assert all(it.mirrors("second") for it in movers)
     assert all(it.mirrors("first") for it in on_site)
-    assert all(it.mirrors("only on n1") and not it.result("mirror_connected") for it in stuck)
+    assert all(it.mirrors("only on n1") for it in stuck)
 
 
 def test_a_wait_for_a_lock_outlasts_a_lost_majority(nodes, start):
-    processes = start(nodes, retry_for=0)
+    processes = start(nodes, timeout=PATIENCE, retry_for=0)
     for node in nodes:
         node.cut()
     lock = lambda **how: each(processes, lambda it: it.call("lock", "strong/l", ttl=15, **how))

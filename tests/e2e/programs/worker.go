@@ -11,11 +11,12 @@ import (
 
 func main() {
 	ctx := context.Background()
-	db, err := kvs.FromEnv()
+	// A stall of the machine must not fail a call or lose the lock. A frozen node must still time out.
+	db, err := kvs.FromEnv(kvs.WithRetryFor(90 * time.Second))
 	check(err)
 	config, err := db.Mirror(ctx, "config", nil)
 	check(err)
-	check(db.Lock(ctx, "strong/leader", 15*time.Second, func(held context.Context, token int64) error {
+	check(db.Lock(ctx, "strong/leader", time.Minute, func(held context.Context, token int64) error {
 		for stage := ""; ; time.Sleep(100 * time.Millisecond) {
 			if err := config.Get("config/stage", &stage); err != nil || stage == "done" {
 				return err
