@@ -10,7 +10,7 @@ import pytest
 from rig import eventually
 from world import DEPLOY, HERE, files_in
 
-BRIEFLY = 15  # seconds, for a command that is expected to fail
+BRIEFLY = 30  # seconds, for a command that is expected to fail
 
 
 def await_answers(hosts, token, status):

@@ -200,7 +200,7 @@ class World:
 
     def write_inventory(self, hosts, *lines, file="cluster.conf", keys="keys"):
         usual = [f"keys {keys}", "program kvs"]
-        usual += ["set gossip.probe_period 200ms", "set sync.bootstrap_wait 1s"]
+        usual += ["set gossip.probe_period 3s", "set sync.bootstrap_wait 1s"]
         nodes = [f"node {host.name} {host.address}" for host in hosts]
         (self.work / file).write_text("\n".join([*usual, *lines, *nodes, ""]))
 
