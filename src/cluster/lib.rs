@@ -12,3 +12,5 @@ pub mod peer;
 pub mod quorum;
 pub mod replication;
 pub mod site;
+#[cfg(test)]
+mod testing;

@@ -9,6 +9,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::*;
+use crate::testing::ignore_stalls;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::clock::Fixed;
 use kvs_runtime::config::Config;
@@ -125,6 +126,7 @@ const ALL: [(u128, MemberState); 3] =
 
 /// Starts a three-node cluster. The second node joins by host name and the third by address.
 async fn three() -> [Node; 3] {
+    ignore_stalls();
     let first = start(1, &secret(1), &[]);
     let name = format!("localhost:{}", first.address.port());
     let second = start(2, &secret(1), &[name]);
@@ -167,6 +169,7 @@ async fn members_announce_that_they_are_syncing_and_stay_alive() {
 
 #[tokio::test]
 async fn a_seed_without_a_response_is_shown_with_its_reason() {
+    ignore_stalls();
     // The socket stays open, so that no other test gets its port.
     let unread = bind();
     let silent = unread.local_addr().to_string();
@@ -238,6 +241,7 @@ async fn unauthentic_datagrams_are_dropped_and_counted_and_the_cluster_stays_up(
 
 #[tokio::test]
 async fn a_seed_that_starts_later_is_found() {
+    ignore_stalls();
     let reserved = bind();
     let address = reserved.local_addr();
     let mut node = start(1, &secret(1), &["no.such.host.invalid:1".into(), address.to_string()]);
@@ -253,6 +257,7 @@ async fn a_seed_that_starts_later_is_found() {
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_seed_that_listens_everywhere_is_dialed_at_the_address_that_was_asked() {
+    ignore_stalls();
     let everywhere = GossipSocket::bind((Ipv4Addr::UNSPECIFIED, 0).into()).unwrap();
     let seed = start_on(everywhere, 1, &secret(1), &[]);
     let asked = SocketAddr::from(([127, 0, 0, 7], seed.address.port()));

@@ -11,6 +11,7 @@ use crate::peer::{
     Closed, FRAME_BYTES_MAX, HubDialer, HubPeer, SiteDialer, SitePeer, StreamKind, site_key,
     websocket_accept,
 };
+use crate::testing::ignore_stalls;
 use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::secret::{Secret, Side};
 use kvs_runtime::certificate;
@@ -92,10 +93,10 @@ impl Node {
             http: nowhere,
             software: "test".into(),
         };
-        Self::start_as(tls, me, cluster)
+        Self::start_as(tls, me, cluster, Clock::system())
     }
 
-    fn start_as(tls: Tls, me: Member, cluster: u8) -> Self {
+    fn start_as(tls: Tls, me: Member, cluster: u8, clock: Clock) -> Self {
         let bound = Bound::with_tls(tls, "127.0.0.1:0".parse().unwrap()).unwrap();
         let own = bound.local_addr();
         let me = Member { gossip: own, peer: own, http: own, ..me };
@@ -105,7 +106,6 @@ impl Node {
         tokio::spawn(accept_streams(links, streams));
         let (shown, connected) = watch::channel(Connected::new());
         let key = Secret::from_entropy([cluster; 64]).peer_key();
-        let clock = Clock::system();
         let own = me.clone();
         let new =
             Endpoint::new(bound, own, key, clock, metrics.clone(), sender, connected).unwrap();
@@ -221,6 +221,7 @@ async fn closed_with(connection: &Connection) -> (VarInt, Vec<u8>) {
 }
 
 fn pair() -> (Ca, Node, Node) {
+    ignore_stalls();
     let ca = Ca::new();
     let n1 = Node::good(&ca, "n1", 1);
     let n2 = Node::good(&ca, "n2", 2);
@@ -352,18 +353,18 @@ async fn connections_in_both_directions_end_with_the_trust_in_their_authority() 
 }
 
 #[tokio::test]
-#[ignore = "slow"]
 async fn a_connection_ends_when_its_certificate_expires() {
-    let (ca, n1, _n2) = pair();
-    let second = 1_000_000;
-    let day = 86_400_000_000;
-    let issued_at = Clock::system().now().micros() - 731 * day + 8 * second;
-    let issued = Clock::from_source(Fixed::new(issued_at, 1));
+    let (ca, template, _) = pair();
+    let (now, day) = (Clock::system().now().micros(), 86_400_000_000);
+    let time = Fixed::new(now, 1);
+    let clock = Clock::from_source(time.clone());
+    let tls = tls::configure(ca.tls("n1", &ca).material, &clock).unwrap();
+    let n1 = Node::start_as(tls, template.me, 1, clock);
+    let issued = Clock::from_source(Fixed::new(now - 730 * day, 1));
     let expiring = Node::start(ca.tls_issued(&issued, "n3", &ca), "n3", 3, 1);
-    // A machine that stalls may be too late to connect at all.
-    if let Ok(link) = expiring.dial(&n1.me).await {
-        assert_eq!(within(link.accept()).await.err(), Some(Closed::Lost));
-    }
+    let link = expiring.dial(&n1.me).await.unwrap();
+    time.pass(Duration::from_micros(2 * day));
+    assert_eq!(within(link.accept()).await.err(), Some(Closed::Lost));
     assert!(expiring.rejected(&n1.me).await.contains("has expired"));
 }
 
@@ -419,7 +420,7 @@ async fn the_id_of_a_member_is_rejected_under_another_name_but_not_at_another_ad
     assert!(n2.rejected(&impostor.me).await.contains("claims the id of \"n1\""));
     n2.counted("name", 2).await;
     let moved = Member { started_at: Timestamp::saturating(2), ..n1.me.clone() };
-    n2.serves(&Node::start_as(ca.tls("n1", &ca), moved, 1)).await;
+    n2.serves(&Node::start_as(ca.tls("n1", &ca), moved, 1, Clock::system())).await;
     n1.serves(&n2).await;
 }
 
@@ -672,7 +673,7 @@ async fn sites_and_members_have_separate_handshake_slots() {
 
 #[tokio::test(start_paused = true)]
 async fn a_tunnel_ends_on_silence_and_at_once_on_an_oversized_message() {
-    let (_, hub, _) = pair();
+    let hub = Node::good(&Ca::new(), "n1", 1);
     let oversized = b"\x82\xfe\x10\x00mask".as_slice();
     for (sent, limit) in [(&[][..], DEADLINE), (oversized, Duration::from_secs(1))] {
         let (mut client, server) = tokio::io::duplex(64);
