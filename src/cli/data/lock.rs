@@ -335,10 +335,26 @@ mod tests {
             if lost { Vec::new() } else { written() }
         });
         let client = node.client();
-        let args = args(15, None);
+        let args = args(60, None);
         let (mut lease, _) = Lease::take(&client, &args).await.unwrap();
         lease.renew().await.unwrap();
         assert!(lease.began <= *applied.get().unwrap());
+    }
+
+    #[tokio::test]
+    async fn each_renewal_replaces_the_version_that_the_last_one_wrote() {
+        let node = Canned::new(|_| written());
+        let (client, args) = (node.client(), args(600, None));
+        let (mut lease, _) = Lease::take(&client, &args).await.unwrap();
+        for _ in 0..2 {
+            lease.renew().await.unwrap();
+        }
+        let requests = node.requests();
+        assert_eq!(requests.len(), 3);
+        for pair in requests.windows(2) {
+            let uuid = pair[0].headers.iter().find_map(|it| it.strip_prefix("idempotency-key: "));
+            assert!(pair[1].has(&format!("if-match: \"{}\"", uuid.unwrap())), "{requests:?}");
+        }
     }
 
     #[tokio::test]

@@ -19,7 +19,7 @@ async fn is_ahead_by(node: &Node, count: u64) {
 
 #[tokio::test]
 async fn status_counts_what_a_member_has_missed_since_it_left() {
-    let testbed = Testbed::clustered().steady();
+    let testbed = Testbed::clustered();
     let stays = testbed.node("n2", &[]).await;
     let mut leaves = testbed.node("n1", &[&stays]).await;
     leaves.serves().await;

@@ -209,7 +209,7 @@ async fn an_export_that_is_imported_again_has_the_same_bytes_and_types() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn listings_and_the_state_of_a_cluster() {
-    let cluster = Testbed::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let node = &cluster.nodes[0];
     let lines: String =
         (0..1200).map(|n| format!("{{\"key\":\"many/{n:04}\",\"data\":{n}}}\n")).collect();

@@ -53,7 +53,7 @@ fn the_sample_inventory_finds_the_guides_build_and_options_work_in_any_position(
 #[tokio::test]
 #[ignore = "slow"]
 async fn waiting_names_the_member_that_is_missing() {
-    let mut cluster = Testbed::clustered().steady().cluster(3).await;
+    let mut cluster = Testbed::clustered().cluster(3).await;
     let [n1, _, n3] = &mut cluster.nodes[..] else { panic!("three nodes") };
     let wait = |words: &[&str]| on(n1, &[&["cluster", "wait"], words].concat());
     wait(&["n1", "n2", "n3"]).expect(0);

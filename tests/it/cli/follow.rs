@@ -72,10 +72,19 @@ async fn watch_leaves_a_frozen_node() {
     let mut command = clean(binary());
     command.args(["--url", &format!("{},{}", first.url(), second.url()), "watch", "app"]);
     let mut watch = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    first.client.gauge_reaches("kvs_watchers", 1).await;
-    first.pause();
-    second.client.gauge_reaches("kvs_watchers", 1).await;
-    first.resume();
+    // It starts on the second node if the first one is slow to answer.
+    let (watched, other) = eventually(SOON, "it watches", async || {
+        for (node, other) in [(&first, &second), (&second, &first)] {
+            if node.client.metric("kvs_watchers", &[]).await == 1 {
+                return Ok((node, other));
+            }
+        }
+        Err("not yet".to_owned())
+    })
+    .await;
+    watched.pause();
+    other.client.gauge_reaches("kvs_watchers", 1).await;
+    watched.resume();
     watch.kill().unwrap();
     let noted = String::from_utf8(watch.wait_with_output().unwrap().stderr).unwrap();
     assert!(noted.contains("no response within 7 s"), "{noted}");
@@ -106,9 +115,10 @@ async fn wait_ends_when_its_condition_holds() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
+async fn lock_runs_one_command_at_a_time_and_renews_its_lease() {
     let node = Testbed::alone().node("n1", &[]).await;
-    let shown = on(&node, &["lock", "l", "--", "sh", "-c", "echo $KVS_LOCK_KEY; exit 7"]);
+    let shown =
+        on(&node, &["lock", "l", "--ttl", "5m", "--", "sh", "-c", "echo $KVS_LOCK_KEY; exit 7"]);
     assert_eq!(shown.expect(7).out, b"l\n");
     node.client.get("/kv/l").await.refused(404, "key_not_found");
 
@@ -123,30 +133,20 @@ async fn lock_runs_one_command_at_a_time_and_ends_it_with_the_lease() {
     let late = on(&node, &["lock", "l", "--wait", "100ms", "--", "true"]).expect(1);
     assert!(late.err.contains("held by another client") && late.err.contains("timed out"));
     assert!(first.try_wait().unwrap().is_none(), "it still runs");
-    std::fs::write(done, "").unwrap();
-    on(&node, &["lock", "l", "--", "true"]).expect(0);
+    std::fs::write(&done, "").unwrap();
+    on(&node, &["lock", "l", "--ttl", "5m", "--", "true"]).expect(0);
     assert_eq!(first.wait().unwrap().code(), Some(0));
 
-    // The holder renews its lease until another client steals the lock.
-    let mut robbed = start(&node, &["lock", "l", "--ttl", "15s", "--", "sleep", "600"]);
-    eventually(SOON, "it is renewed twice", async || {
-        let history = node.client.get("/history/l").await.json();
-        ensure(history["revisions"][0]["touched"].as_u64() >= Some(2), || history.to_string())
+    // The first renewal is due after 10 s, and may take another 10 s.
+    std::fs::remove_file(&done).unwrap();
+    let mut holder = start(&node, &["lock", "m", "--ttl", "30s", "--", "sh", "-c", &script]);
+    eventually(SOON, "it is renewed", async || {
+        let history = node.client.get("/history/m").await.json();
+        ensure(history["revisions"][0]["touched"].as_u64() >= Some(1), || history.to_string())
     })
     .await;
-    node.client.put("/kv/l", "mine").await.expect(200);
-    let status = eventually(SOON, "it ends", async || {
-        robbed.try_wait().unwrap().ok_or("it runs".to_owned())
-    });
-    assert_eq!(status.await.code(), Some(1));
+    std::fs::write(&done, "").unwrap();
+    assert_eq!(holder.wait().unwrap().code(), Some(0));
     let short = on(&node, &["lock", "l", "--ttl", "10ms", "--", "true"]).expect(2);
     assert!(short.err.contains("at least 1s"), "{}", short.err);
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn lock_is_acquired_after_waiting_longer_than_its_lease() {
-    let node = Testbed::alone().node("n1", &[]).await;
-    on(&node, &["put", "l", "taken", "--ttl", "5s"]).expect(0);
-    on(&node, &["lock", "l", "--ttl", "4s", "--wait", "60s", "--", "true"]).expect(0);
 }

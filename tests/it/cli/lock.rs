@@ -19,9 +19,8 @@ const NESTED: &str = "ulimit -c 0; sh -c 'echo started; exec sleep 100'; true";
 /// Like [`NESTED`], but the child leaves the process group and ignores SIGTERM.
 const STRAY: &str = r#"setsid sh -c 'trap "" TERM; echo started; exec sleep 100'; true"#;
 
-/// Starts a node whose strong requests outlast a stall.
 async fn lone_node() -> Node {
-    Testbed::alone().set("quorum.timeout", "60s").node("n1", &[]).await
+    Testbed::alone().node("n1", &[]).await
 }
 
 /// Runs `script` under the lock `key` and waits for its first line of output.
@@ -75,10 +74,19 @@ async fn the_lock_is_held_until_the_group_is_empty() {
     let node = lone_node().await;
     let kvs = format!("{} --url {}", binary().display(), node.url());
     let script = format!("({kvs} wait l --absent --for 300ms; echo $?) & exit 7");
-    assert_eq!(on(&node, &["lock", "l", "--", "sh", "-c", &script]).expect(7).text(), "1\n");
-    on(&node, &["lock", "strong/l", "--", "/no/program"]).failed(2, &["cannot run /no/program"]);
+    assert_eq!(
+        on(&node, &["lock", "l", "--ttl", "5m", "--", "sh", "-c", &script]).expect(7).text(),
+        "1\n"
+    );
+    on(&node, &["lock", "strong/l", "--ttl", "5m", "--", "/no/program"])
+        .failed(2, &["cannot run /no/program"]);
     node.client.get("/kv/strong/l").await.expect(404);
-    assert!(on(&node, &["lock", "l", "--", "true"]).expect(0).err.contains("one node decides"));
+    assert!(
+        on(&node, &["lock", "l", "--ttl", "5m", "--", "true"])
+            .expect(0)
+            .err
+            .contains("one node decides")
+    );
 }
 
 #[tokio::test]
@@ -95,9 +103,9 @@ async fn a_holder_on_another_node_is_reported_even_before_the_first_renewal() {
 #[tokio::test]
 async fn the_command_can_read_the_terminal_and_gives_it_back() {
     let node = lone_node().await;
-    let lock = "$KVS lock strong/l -- sh -c 'read a </dev/tty; echo got $a'";
+    let lock = "$KVS lock strong/l --ttl 5m -- sh -c 'read a </dev/tty; echo got $a'";
     // Like `top`, this one stops itself until it is in the foreground.
-    let polite = "$KVS lock strong/l -- sh -c 'kill -STOP $$' | cat";
+    let polite = "$KVS lock strong/l --ttl 5m -- sh -c 'kill -STOP $$' | cat";
     let script = format!("{polite}; {lock}; {lock} </dev/null | cat; read a; echo got $a");
     let shown = finish(in_terminal(node.url(), &script), b"1\n2\n3\n").expect(0).text();
     assert!(shown.ends_with("got 1\r\ngot 2\r\ngot 3\r\n"), "{shown}");
@@ -106,7 +114,7 @@ async fn the_command_can_read_the_terminal_and_gives_it_back() {
 #[tokio::test]
 async fn ctrl_z_does_not_suspend_the_holder() {
     let node = lone_node().await;
-    let script = "set -m; $KVS lock strong/l -- sh -c 'echo; read a; exit $a'; exit $?";
+    let script = "set -m; $KVS lock strong/l --ttl 5m -- sh -c 'echo; read a; exit $a'; exit $?";
     let mut command = Command::from(in_terminal(node.url(), script));
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     child.stdout.as_mut().unwrap().read_u8().await.unwrap();
@@ -118,8 +126,8 @@ async fn ctrl_z_does_not_suspend_the_holder() {
 #[tokio::test]
 async fn ctrl_c_stops_a_calling_script_after_the_release() {
     let node = lone_node().await;
-    let script =
-        r#"exec env --default-signal bash -c '$KVS lock strong/l -- sh -c "$JOB"; exit 7'"#;
+    let script = "exec env --default-signal bash -c \
+                  '$KVS lock strong/l --ttl 5m -- sh -c \"$JOB\"; exit 7'";
     let mut command = Command::from(in_terminal(node.url(), script));
     // Ctrl-C has to reach both the command and a child outside its group.
     command.env("JOB", "exec setsid --wait sh -c 'echo; exec sleep 100'");
@@ -137,7 +145,10 @@ async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
     let node = lone_node().await;
     let kvs = format!("{} --url {}", binary().display(), node.url());
     let script = format!("{kvs} wait l --absent --for 300ms; echo $?");
-    assert_eq!(on(&node, &["lock", "l", "--", "setsid", "sh", "-c", &script]).text(), "1\n");
+    assert_eq!(
+        on(&node, &["lock", "l", "--ttl", "5m", "--", "setsid", "sh", "-c", &script]).text(),
+        "1\n"
+    );
     let child = hold(&node, "l", "9s", STRAY).await;
     node.client.put("/kv/l", "mine").await;
     assert_eq!(ended(child).await.0, Some(1));
@@ -146,7 +157,7 @@ async fn a_child_that_leaves_the_group_does_not_outlive_the_lock() {
 #[tokio::test]
 async fn a_child_inherited_from_the_shell_is_not_awaited() {
     let node = lone_node().await;
-    let script = "bash -c 'exec $KVS lock strong/l -- true > >(cat)'";
+    let script = "bash -c 'exec $KVS lock strong/l --ttl 5m -- true > >(cat)'";
     finish(in_terminal(node.url(), script), b"").expect(0);
 }
 
@@ -154,7 +165,8 @@ async fn a_child_inherited_from_the_shell_is_not_awaited() {
 async fn the_terminal_is_returned_even_if_the_binary_is_gone() {
     let node = lone_node().await;
     let dir = tempfile::tempdir_in(Path::new(&binary()).parent().unwrap()).unwrap();
-    let script = "ln $KVS $OLD; exec 3<$OLD; rm $OLD; /dev/fd/3 lock l -- true && read a; exit $a";
+    let script = "ln $KVS $OLD; exec 3<$OLD; rm $OLD; \
+                  /dev/fd/3 lock l --ttl 5m -- true && read a; exit $a";
     let mut command = in_terminal(node.url(), script);
     command.env("OLD", dir.path().join("kvs"));
     finish(command, b"7\n").expect(7);

@@ -104,7 +104,7 @@ async fn history_fits_a_terminal_and_its_short_ids_can_be_used() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_member_that_is_down_is_shown_in_red() {
-    let mut cluster = Testbed::clustered().cluster(2).await;
+    let mut cluster = Testbed::clustered().detecting_failures().cluster(2).await;
     cluster.nodes[1].kill();
     let node = &cluster.nodes[0];
     node.shows(&cluster.nodes[1].id, "down").await;
