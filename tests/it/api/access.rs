@@ -1,67 +1,11 @@
-//! Token authentication and scopes.
+//! Tokens and their keys on a real node. `matrix` tests who may do what, and the server's unit
+//! tests which tokens are valid.
 
 use reqwest::Method;
-use serde_json::json;
 
 use crate::support::command::kvs;
 use crate::support::guarded::{Guarded, make_key, token};
 use crate::support::{SOON, Testbed, ensure, eventually};
-
-#[tokio::test]
-async fn a_developer_with_a_cas_token_swaps_locks_and_reads_nothing() {
-    let guarded = Guarded::new().await;
-    let (admin, developer) = (guarded.token(&["admin"], "1h"), guarded.token(&["cas:locks"], "1h"));
-    let (put, post) = (Method::PUT, Method::POST);
-    guarded.ask(&admin, put.clone(), "/kv/locks/secret", &json!({ "secret": 7 })).await.expect(201);
-    let free = json!({ "expected": { "absent": true }, "data": "mine" });
-    let taken = guarded.ask(&developer, post.clone(), "/cas/locks/a", &free).await.expect(200);
-    let tag = format!("\"{}\"", taken.uuid());
-
-    // The error reveals the current version but not its value.
-    let held = guarded.ask(&developer, post.clone(), "/cas/locks/secret", &free).await;
-    let held = held.refused(412, "precondition_failed").json();
-    assert_eq!(held["current"]["omitted"], true);
-    assert!(held["current"]["uuid"].is_string() && held["current"].get("data").is_none(), "{held}");
-    let named = [("if-match", tag.as_str()), ("content-type", "application/merge-patch+json")];
-    let patch = guarded.ask_with(&developer, Method::PATCH, "/kv/locks/a", &named, r#"{"a":1}"#);
-    patch.await.refused(403, "forbidden");
-
-    let uuid = taken.uuid();
-    let compare = json!([{ "key": "locks/a", "expected": { "uuid": uuid } }]);
-    let write = json!([{ "put": { "key": "locks/a", "data": 2 } }]);
-    for (txn, status) in [
-        (json!({ "compare": compare, "success": write }), 200),
-        (json!({ "success": write }), 403),
-        (json!({ "compare": compare, "failure": write }), 403),
-        (
-            json!({ "compare": compare, "success": [{ "put": { "key": "locks/b", "data": 2 } }] }),
-            403,
-        ),
-        (json!({ "success": [{ "get": { "key": "locks/a" } }] }), 403),
-        (json!({ "compare": [{ "key": "locks/a", "expected": { "data": 1 } }] }), 403),
-        (json!({ "compare": [{ "key": "other", "expected": { "absent": true } }] }), 403),
-    ] {
-        let answer = guarded.ask(&developer, post.clone(), "/txn", &txn).await;
-        assert_eq!(answer.status, status, "{txn}: {}", answer.text());
-    }
-    for (body, status) in [
-        (json!({ "expected": { "exists": true }, "data": 1 }), 403),
-        (json!({ "expected": { "data": 2 }, "data": 1 }), 403),
-    ] {
-        let answer = guarded.ask(&developer, post.clone(), "/cas/locks/a", &body).await;
-        assert_eq!(answer.status, status, "{body}");
-    }
-
-    let read = guarded.ask(&developer, Method::GET, "/kv/locks/a", &json!(null)).await;
-    let read = read.refused(403, "forbidden");
-    assert!(read.text().contains("`read:locks/a`"), "{}", read.text());
-    let none = guarded.node.client.get("/kv/locks/a").await.refused(401, "unauthenticated");
-    assert_eq!(none.header("www-authenticate"), Some("Bearer realm=\"kvs\""));
-    for open in ["/health/ready", "/health/live", "/openapi.json"] {
-        guarded.node.client.get(open).await.expect(200);
-    }
-    assert!(!guarded.node.log().contains(&developer), "no log holds a token");
-}
 
 #[tokio::test]
 async fn a_revoked_token_is_rejected() {
@@ -91,6 +35,7 @@ async fn a_revoked_token_is_rejected() {
     assert!(waits.contains("revoked while the request was in progress"), "{waits}");
     assert!(watches.expect(200).text().starts_with("id: "), "the stream has an end");
     let refused = guarded.ask_with(&worker, Method::GET, "/scan/", &[], "").await;
+    assert!(refused.header("www-authenticate").is_some_and(|it| it.starts_with("Bearer realm=")));
     let refused = refused.refused(401, "unauthenticated").text();
     assert!(refused.contains("the token was revoked"), "{refused}");
     guarded.ask_with(&admin, Method::GET, "/scan/", &[], "").await.expect(200);
@@ -101,6 +46,8 @@ async fn a_revoked_token_is_rejected() {
     }
     revoke(&admin, id).expect(0);
     assert!(revoke(&admin, "--jti=till-1").expect(0).text().starts_with("revoked token till-1"));
+    let log = guarded.node.log();
+    assert!(!log.contains(&admin) && !log.contains(&worker), "no log holds a token");
 }
 
 #[tokio::test]

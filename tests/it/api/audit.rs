@@ -13,7 +13,7 @@ use crate::support::node::audited;
 
 #[tokio::test]
 async fn the_replayed_answer_to_a_strong_write_is_logged_and_marked() {
-    let testbed = Testbed::alone().set("audit.enabled", true).set("quorum.timeout", "60s");
+    let testbed = Testbed::alone().set("audit.enabled", true);
     let mut node = testbed.node("n1", &[]).await;
     let [a, b, c] = [1, 2, 3].map(uuid::Uuid::from_u128);
     let swap = json!({"expected": {"absent": true}, "data": 1, "uuid": a});

@@ -13,7 +13,8 @@ use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 fn client(nodes: &[&Node]) -> Client {
     let urls: Vec<_> = nodes.iter().map(|node| node.url()).collect();
-    Client::new(&Options { url: Some(urls.join(",")), ..Options::default() }).unwrap()
+    let url = Some(urls.join(","));
+    Client::new(&Options { url, timeout: SOON, retry_for: SOON, ..Options::default() }).unwrap()
 }
 
 #[tokio::test]

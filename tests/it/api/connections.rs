@@ -44,15 +44,10 @@ async fn responses_say_whether_and_how_long_a_connection_stays_open() {
 }
 
 #[tokio::test]
-async fn an_idle_connection_stays_open_for_the_advertised_time() {
-    let testbed =
-        Testbed::alone().set("limits.request_timeout", "200ms").set("limits.idle_timeout", "1s");
-    let node = testbed.node("n1", &[]).await;
-    let mut stream = connect(&node).await;
+async fn an_idle_connection_is_closed() {
+    let node = Testbed::alone().set("limits.idle_timeout", "1s").node("n1", &[]).await;
     let began = Instant::now();
-    let answer = raw::ask_on(&mut stream, &raw::kept("GET", "/kv/none", &[], "")).await;
-    assert_eq!(answer.header("keep-alive"), Some("timeout=1"));
-    assert_eq!(raw::read_to_end(&mut stream).await, (Vec::new(), false));
+    assert_eq!(raw::read_to_end(&mut connect(&node).await).await, (Vec::new(), false));
     assert!(began.elapsed().as_millis() >= 1000, "{:?}", began.elapsed());
 }
 

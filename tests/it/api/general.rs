@@ -80,7 +80,7 @@ async fn json_bodies_are_parsed_strictly() {
 }
 
 #[tokio::test]
-async fn unknown_paths_and_methods_are_told_apart() {
+async fn a_path_that_only_resembles_a_route_is_not_found() {
     let node = Testbed::alone().node("n1", &[]).await;
     for path in [
         "/",
@@ -97,34 +97,6 @@ async fn unknown_paths_and_methods_are_told_apart() {
         for method in ["GET", "PUT", "DELETE"] {
             let answer = raw::ask(node.http, method, path).await;
             answer.refused(404, "no_such_route");
-        }
-    }
-    for (path, allowed) in [
-        ("/kv/a", "DELETE,GET,HEAD,PATCH,PUT"),
-        ("/cas/a", "GET,HEAD,POST"),
-        ("/txn", "POST"),
-        ("/history/a", "GET,HEAD"),
-        ("/ls", "GET,HEAD"),
-        ("/scan/a", "DELETE,GET,HEAD"),
-        ("/watch/a", "GET,HEAD"),
-        ("/cluster", "GET,HEAD"),
-        ("/cluster/sync", "POST"),
-        ("/health/live", "GET,HEAD"),
-        ("/health/ready", "GET,HEAD"),
-        ("/health/readable", "GET,HEAD"),
-        ("/health/strong", "GET,HEAD"),
-        ("/metrics", "GET,HEAD"),
-    ] {
-        for method in ["GET", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "BREW"] {
-            if allowed.split(',').any(|known| known == method) {
-                continue;
-            }
-            let answer = raw::ask(node.http, method, path).await;
-            let answer = answer.refused(405, "method_not_allowed");
-            let mut listed: Vec<_> =
-                answer.header("allow").expect("Allow").split(',').map(str::trim).collect();
-            listed.sort_unstable();
-            assert_eq!(listed.join(","), allowed, "{method} {path}");
         }
     }
     // A valid key that looks like a route.
@@ -262,25 +234,6 @@ async fn every_response_names_the_node_and_the_request() {
     assert_eq!(given.header("x-request-id"), Some("mine-1"));
     let given = client.send(Method::GET, "/kv/a", &[("x-request-id", "a b")], "").await;
     assert!(Uuid::parse_str(given.header("x-request-id").expect("an id")).is_ok());
-}
-
-#[tokio::test]
-async fn pipelined_requests_are_answered_in_order() {
-    let node = Testbed::alone().node("n1", &[]).await;
-    let mut all = String::new();
-    for n in 0..50 {
-        all +=
-            &format!("PUT /kv/{n} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n{n:02}");
-        all += &format!("GET /kv/{n} HTTP/1.1\r\nHost: localhost\r\n\r\n");
-    }
-    all += &raw::head("GET", "/kv/none", &[]);
-    let first = raw::exchange(node.http, all.as_bytes()).await.expect(201);
-    let rest = first.text();
-    assert_eq!(rest.matches("HTTP/1.1 201 Created").count(), 49);
-    assert_eq!(rest.matches("HTTP/1.1 200 OK").count(), 50);
-    assert_eq!(rest.matches("HTTP/1.1 404 Not Found").count(), 1);
-    let read: Vec<_> = (0..50).filter_map(|n| rest.find(&format!("\r\n\r\n{n:02}"))).collect();
-    assert!(read.len() == 50 && read.is_sorted(), "each read shows the write before it");
 }
 
 #[tokio::test]

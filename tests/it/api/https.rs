@@ -114,7 +114,7 @@ async fn commands_that_keep_connections_do_so_over_https() {
     let node = testbed.node("n1", &[]).await;
     let ca = testbed.file("ca.pem");
     let on = |command: &[&str]| kvs([&["--url", node.url(), "--ca", &ca], command].concat());
-    on(&["lock", "job", "--", "true"]).expect(0);
+    on(&["lock", "job", "--ttl", "5m", "--", "true"]).expect(0);
     on(&["put", "a", "1"]).expect(0);
     on(&["wait", "a", "--exists"]).expect(0);
     on(&["status"]).expect(0);

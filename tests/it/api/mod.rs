@@ -17,7 +17,6 @@ mod patch;
 mod pipelines;
 mod rates;
 mod retries;
-mod rights;
 mod scan;
 mod strong;
 mod swap;

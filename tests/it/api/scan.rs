@@ -281,7 +281,7 @@ async fn a_prefix_is_deleted_unconditionally_or_if_its_etag_matches() {
 
 #[tokio::test]
 async fn a_scan_can_list_just_the_values_that_are_json() {
-    let node = Testbed::alone().set("quorum.timeout", "60s").node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     for (key, value) in [("b", r#"{"targets": ["b:1"]}"#), ("a", "{\"n\":\n1.10}"), ("c", "text")] {
         client.put(&format!("/v1/kv/sd/{key}"), value).await.expect(200);

@@ -9,7 +9,7 @@ use crate::support::skew::Skew;
 use crate::support::{Node, Testbed};
 
 async fn start() -> Node {
-    Testbed::alone().set("quorum.timeout", "60s").node("n1", &[]).await
+    Testbed::alone().node("n1", &[]).await
 }
 
 #[tokio::test]
@@ -165,7 +165,7 @@ async fn the_clock_of_the_command_line_does_not_matter() {
     on(&node, &["quorum", "recover", "n1", "--force"]).expect(0);
     for millis in [90_000, -3_600_000] {
         clock.set(millis);
-        for arguments in ["put strong/a 2", "lock strong/lock -- true"] {
+        for arguments in ["put strong/a 2", "lock strong/lock --ttl 5m -- true"] {
             let mut command = clean(binary());
             command.envs(clock.environment.clone()).env("KVS_URL", node.url());
             command.args(arguments.split(' '));
@@ -218,8 +218,7 @@ async fn a_transaction_that_only_reads_leaves_no_trace() {
 
 #[tokio::test]
 async fn a_quorum_list_of_any_length_comes_in_pages() {
-    let testbed =
-        Testbed::alone().set("quorum.timeout", "60s").set("limits.body_bytes_max", "2MiB");
+    let testbed = Testbed::alone().set("limits.body_bytes_max", "2MiB");
     let node = testbed.set("limits.value_bytes_max", "1MiB").node("n1", &[]).await;
     let many: Vec<_> = (0..1100).map(|n| format!("strong/many/dir/{n:04}")).collect();
     let large: Vec<_> = (0..6).map(|n| format!("strong/large/{n}")).collect();

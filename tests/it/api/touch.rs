@@ -44,7 +44,7 @@ async fn a_touch_gives_a_value_a_new_lifetime_and_nothing_else() {
 
 #[tokio::test]
 async fn peers_learn_of_a_touch_at_once_and_keep_the_value_that_they_have() {
-    let cluster = Testbed::clustered().steady().set("sync.interval", "5m").cluster(3).await;
+    let cluster = Testbed::clustered().set("sync.interval", "5m").cluster(3).await;
     let [first, others @ ..] = &cluster.nodes[..] else { unreachable!("three nodes") };
     first.client.put("/kv/k", vec![b'x'; 1 << 20]).await.expect(201);
     cluster.converged().await;

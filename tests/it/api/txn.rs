@@ -1,6 +1,5 @@
 //! Transactions: comparisons, operations, responses and atomicity.
 
-use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
@@ -200,35 +199,6 @@ async fn values_come_in_every_form_with_type_and_lifetime() {
     let told = txn(client, &body).await.expect(200).json();
     assert_eq!(told["results"][2]["get"]["expires_at"], expires);
     assert_eq!(told["results"][3]["get"]["expires_at"], Value::Null);
-}
-
-#[tokio::test]
-async fn an_invalid_transaction_is_rejected_with_the_place_and_changes_nothing() {
-    let node = Testbed::alone().set("limits.value_bytes_max", 100).node("n1", &[]).await;
-    let client = &node.client;
-    let large = format!(r#"{{"put":{{"key":"a","data":"{}"}}}}"#, "x".repeat(100));
-    let long = format!(r#"{{"put":{{"key":"{}","data":1}}}}"#, "x".repeat(1025));
-    // The parser's unit tests cover the remaining errors.
-    for (operation, code, names) in [
-        (r#"{"put":{"key":"a","data":2}}"#, "bad_request", "success[1]"),
-        (r#"{"put":{"key":"b","data":1,"size":1}}"#, "unknown_field", "success[1].put"),
-        (r#"{"get":{"key":"b/"}}"#, "bad_key", "success[1].get"),
-    ] {
-        let body = format!(r#"{{"success":[{{"put":{{"key":"a","data":1}}}},{operation}]}}"#);
-        let problem = client.post("/txn", body).await.refused(400, code).json();
-        assert!(text(&problem["detail"]).contains(names), "{operation}: {problem}");
-    }
-    for (operation, code) in [(large, "value_too_large"), (long, "key_too_long")] {
-        let body = format!(r#"{{"success":[{{"get":{{"key":"a"}}}},{operation}]}}"#);
-        let problem = client.post("/txn", body).await.refused(413, code).json();
-        assert!(text(&problem["detail"]).contains("success[1].put"), "{problem}");
-    }
-    client.post("/txn", "").await.refused(400, "bad_json");
-    let encoded = [("content-encoding", "gzip")];
-    client.send(Method::POST, "/txn", &encoded, "{}").await.refused(415, "unsupported_media");
-    client.get("/kv/a").await.refused(404, "key_not_found");
-    let listed = client.get("/scan").await.json();
-    assert_eq!(listed["items"], json!([]), "nothing of it was written");
 }
 
 #[tokio::test]

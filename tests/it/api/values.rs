@@ -146,7 +146,8 @@ async fn many_large_unread_answers_stay_within_their_budget() {
     const BUDGET: u32 = 72 << 20;
     let testbed = Testbed::alone()
         .set("limits.body_memory_bytes_max", 48 << 20)
-        .set("limits.answer_memory_bytes_max", BUDGET);
+        .set("limits.answer_memory_bytes_max", BUDGET)
+        .set("limits.request_timeout", "10m");
     let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/large", noise(VALUE_BYTES_MAX, 4)).await.expect(201);
     node.client.get("/kv/large").await.expect(200);

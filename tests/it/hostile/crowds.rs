@@ -9,10 +9,20 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep};
 
 use crate::support::client::noise;
-use crate::support::{Node, SOON, Testbed, ensure, eventually, raw};
+use crate::support::{Answer, Node, SOON, Testbed, ensure, eventually, raw};
 
 async fn connect(node: &Node) -> TcpStream {
     TcpStream::connect(node.http).await.expect("a connection")
+}
+
+/// Sends a GET that has arrived before the node accepts its connection. A crowded node would
+/// otherwise close the connection as idle if this process stalled after connecting.
+async fn get_at_once(node: &Node, path: &str) -> Answer {
+    node.pause();
+    let mut stream = connect(node).await;
+    stream.write_all(raw::kept("GET", path, &[], "").as_bytes()).await.expect("it takes it");
+    node.resume();
+    raw::read_one(&mut stream).await
 }
 
 async fn open_connections(node: &Node, wanted: impl Fn(u64) -> bool) {
@@ -66,9 +76,8 @@ async fn a_node_whose_connections_are_all_busy_says_so_and_answers_for_its_healt
         busy.push(stream);
     }
     for _ in 0..20 {
-        raw::ask(node.http, "GET", "/health/live").await.expect(200);
-        let answer = raw::exchange(node.http, raw::kept("GET", "/kv/a", &[], "").as_bytes()).await;
-        let answer = answer.refused(503, "overloaded");
+        get_at_once(&node, "/health/live").await.expect(200);
+        let answer = get_at_once(&node, "/kv/a").await.refused(503, "overloaded");
         assert_eq!(answer.header("connection"), Some("close"));
     }
     for stream in &mut busy {
@@ -88,7 +97,7 @@ async fn halves_of_heads_shut_nobody_out() {
         let mut stream = connect(&node).await;
         stream.write_all(b"GET /kv/a HTTP/1.1\r\nHo").await.expect("it takes it");
         halves.push(stream);
-        raw::ask(node.http, "GET", "/health/live").await.expect(200);
+        get_at_once(&node, "/health/live").await.expect(200);
     }
 }
 
@@ -149,27 +158,18 @@ async fn small_reader(node: &Node) -> TcpStream {
     socket.connect(node.http).await.expect("a connection")
 }
 
+/// The kernel enforces this timeout. The server's unit tests show that a slow reader is spared.
 #[tokio::test]
 #[ignore = "slow"]
-async fn an_answer_may_be_read_slowly_and_must_be_read() {
+async fn a_client_that_does_not_read_its_answer_is_reset() {
     const SIZE: usize = 8 << 20;
-    let testbed = Testbed::alone().set("limits.request_timeout", "2s");
-    let node = testbed.node("n1", &[]).await;
+    let mut node = Testbed::alone().node("n1", &[]).await;
     node.client.put("/kv/large", noise(SIZE, 1)).await.expect(201);
-    let request = raw::head("GET", "/kv/large", &[]);
-    let mut slow = small_reader(&node).await;
-    slow.write_all(request.as_bytes()).await.expect("it takes it");
-    // Read slowly for longer than the request timeout.
-    let mut read = 0;
-    let mut buffer = vec![0; 4096];
-    for _ in 0..60 {
-        sleep(Duration::from_millis(50)).await;
-        read += slow.read(&mut buffer).await.expect("the connection lives");
-    }
-    let (rest, reset) = raw::read_to_end(&mut slow).await;
-    assert!(!reset && read + rest.len() > SIZE, "{} bytes, reset: {reset}", read + rest.len());
+    node.stop().await;
+    node.place.set("limits.request_timeout", "2s");
+    let node = node.restart().await;
     let mut silent = small_reader(&node).await;
-    silent.write_all(request.as_bytes()).await.expect("it takes it");
+    silent.write_all(raw::head("GET", "/kv/large", &[]).as_bytes()).await.expect("it takes it");
     silent.readable().await.expect("the answer begins");
     open_connections(&node, |open| open <= 1).await;
     let (bytes, reset) = raw::read_to_end(&mut silent).await;
@@ -183,7 +183,8 @@ async fn node_with_a_large_value() -> Node {
         .set("http.trusted_proxies", vec!["127.0.0.1"])
         .set("limits.value_bytes_max", SIZE)
         .set("limits.body_bytes_max", SIZE)
-        .set("limits.answer_memory_bytes_max", 12 * SIZE);
+        .set("limits.answer_memory_bytes_max", 12 * SIZE)
+        .set("limits.request_timeout", "10m");
     let node = testbed.node("n1", &[]).await;
     node.client.put("/kv/large", noise(SIZE as usize, 1)).await.expect(201);
     node

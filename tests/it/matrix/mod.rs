@@ -334,6 +334,12 @@ async fn neither_a_sites_clients_nor_its_thief_leave_its_scope() {
         .await;
 }
 
+/// The narrowest right has the most rules, so this round is not left to the slow tests.
+#[tokio::test]
+async fn a_token_that_may_only_swap_does_nothing_else() {
+    play(&[Caller(Entrance::Voter, Scopes::Narrow(SWAP))]).await;
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn each_token_on_a_member() {

@@ -63,7 +63,7 @@ impl Rig {
         let keys = tempfile::tempdir().unwrap();
         make_key(&keys, "ops");
         let keys_dir = keys.path().display().to_string();
-        let testbed = Testbed::clustered().steady().set("quorum.timeout", "60s");
+        let testbed = Testbed::clustered();
         let testbed = testbed.set("auth.keys_dir", keys_dir.clone());
         let mut place = testbed.place("n1", &[]);
         place.open_socket(None);

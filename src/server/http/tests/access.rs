@@ -1,4 +1,7 @@
-//! Tests for authentication, authorization, rate limits and the audit of denials.
+//! Tests for the validity of tokens, rate limits and the audit of denials.
+//!
+//! `tests/it/matrix` tests who may do what. The tests of rights here are those that do not fit its
+//! table, in which each request stands alone and names the keys of one prefix.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,8 +9,10 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::response::Response;
 use base64::Engine as _;
-use base64::prelude::BASE64_URL_SAFE_NO_PAD;
+use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use bytes::Bytes;
+use ring::hmac;
+use ring::signature::Ed25519KeyPair;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -28,6 +33,8 @@ struct Fixture {
     ops: Arc<Ops>,
     store: kvs_store::Store,
     key: SigningKey,
+    /// The private and the public key, as PEM.
+    pems: [String; 2],
     clock: Arc<Fixed>,
     keys: watch::Sender<Arc<PublicKeys>>,
 }
@@ -40,15 +47,16 @@ impl Fixture {
     fn on(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (private, public) = SigningKey::make().unwrap();
-        std::fs::write(dir.path().join("a.pem"), public).unwrap();
-        std::fs::write(dir.path().join("a.key"), private).unwrap();
+        std::fs::write(dir.path().join("a.pem"), &public).unwrap();
+        std::fs::write(dir.path().join("a.key"), &private).unwrap();
         let keys = watch::Sender::new(Arc::new(PublicKeys::read(dir.path()).unwrap()));
         let key = SigningKey::read(&dir.path().join("a.key")).unwrap();
         let clock = Fixed::still(NOW * 1_000_000, 1);
         let node = rig::handles(engine, Clock::from_source(clock.clone()), change);
         let node = Handles { keys: Some(keys.subscribe()), ..node };
         let store = node.store.whole().clone();
-        Self { ops: Ops::new(node, CancellationToken::new()), store, key, clock, keys }
+        let ops = Ops::new(node, CancellationToken::new());
+        Self { ops, store, key, pems: [private, public], clock, keys }
     }
 
     fn token(&self, scope: &str) -> String {
@@ -150,25 +158,69 @@ async fn each_operation_requires_the_scope_that_its_description_names() {
 }
 
 #[tokio::test]
-async fn a_cas_token_must_name_the_version_that_it_replaces() {
+async fn a_transaction_needs_a_right_for_each_of_its_keys() {
     let node = Fixture::new(|_| {});
-    let token = node.token("cas:app read:app");
-    let tag = "\"67e55044-10b1-426f-9247-bb680e5fe0c8\"";
-    let weak = format!("W/{tag}");
-    for (headers, status) in [
-        (&[("if-match", tag)][..], 200),
-        (&[("if-none-match", "*")], 200),
-        (&[("if-match", "*")], 403),
-        (&[("if-match", &weak)], 403),
-        (&[("if-none-match", tag)], 403),
-        (&[], 403),
+    let token = node.token("read:app write:app write:blind");
+    let send = async |txn: &Value| node.send(&token, "POST", "/txn", txn.to_string().into()).await;
+    let put = |key: &str| json!({ "put": { "key": key, "data": 1 } });
+    let get = |key: &str| json!({ "get": { "key": key } });
+    let compare = |key: &str| json!({ "key": key, "expected": { "absent": true } });
+    let patch =
+        json!({ "patch": { "key": "blind", "patch": [{ "op": "increment", "path": "" }] } });
+    for (list, entries, missing) in [
+        ("success", json!([put("app/a"), put("apple")]), "`write:apple`"),
+        ("success", json!([put("app/a"), get("apple")]), "`read:apple`"),
+        ("success", json!([put("app/a"), { "delete": { "key": "apple" } }]), "`write:apple`"),
+        ("success", json!([put("app/a"), patch]), "`read:blind`"),
+        ("failure", json!([put("app/b"), put("apple")]), "`write:apple`"),
+        ("failure", json!([get("app/b"), get("apple")]), "`read:apple`"),
+        ("failure", json!([patch]), "`read:blind`"),
+        ("compare", json!([compare("app/a"), compare("apple")]), ":apple`"),
     ] {
-        for method in ["PUT", "DELETE", "PATCH"] {
-            let found = node.status(Some(&token), method, "/kv/app/x", headers).await;
-            assert_eq!(found, status, "{method} {headers:?}");
-        }
-        assert_eq!(node.status(Some(&token), "PUT", "/kv/apple", headers).await, 403);
+        let mut txn = json!({ "success": [put("app/a")] });
+        txn[list] = entries;
+        let problem = rig::json(send(&txn).await).await;
+        assert_eq!(problem["code"], "forbidden", "{txn}");
+        assert!(problem["detail"].as_str().unwrap().contains(missing), "{txn}: {problem}");
     }
+    assert_eq!(node.store.counts().keys, 0, "nothing was written");
+    let txn = json!({ "compare": [compare("app/a")], "success": [put("app/a"), get("app/a")] });
+    assert_eq!(send(&txn).await.status(), 200);
+}
+
+#[tokio::test]
+async fn neither_a_rejection_nor_a_replay_shows_a_writer_the_value() {
+    let node = Fixture::new(|_| {});
+    let (admin, writer) = (node.token("admin"), node.token("write:a"));
+    let send = async |token: &str, method, path, uuid: u128, body: &'static str| {
+        let mut request = rig::request(method, path, body);
+        for (name, value) in [
+            ("authorization", format!("Bearer {token}")),
+            ("content-type", "application/merge-patch+json".to_owned()),
+            ("idempotency-key", uuid::Uuid::from_u128(uuid).to_string()),
+        ] {
+            request.headers_mut().insert(name, value.parse().unwrap());
+        }
+        rig::json(rig::send(&node.ops, request).await).await
+    };
+    for (uuid, method, path, body) in [
+        (1, "PATCH", "/kv/a", r#"{"word":"secret"}"#),
+        (2, "POST", "/txn", r#"{"success":[{"patch":{"key":"a","merge":{"n":2}}}]}"#),
+        (3, "POST", "/txn", r#"{"success":[{"get":{"key":"a"}}]}"#),
+    ] {
+        assert!(send(&admin, method, path, uuid, body).await.to_string().contains("secret"));
+        assert_eq!(send(&writer, method, path, uuid, body).await["code"], "forbidden", "{body}");
+    }
+    let swap = r#"{"expected":{"absent":true},"data":1}"#;
+    let current = &send(&writer, "POST", "/cas/a", 4, swap).await["current"];
+    assert!(current["uuid"].is_string() && current["omitted"] == true, "{current}");
+    assert_eq!(current.get("data"), None);
+    assert_eq!(current.get("size"), None, "the size tells `true` from `false`");
+}
+
+fn der(pem: &str) -> Vec<u8> {
+    let lines = pem.lines().filter(|line| !line.starts_with('-'));
+    BASE64_STANDARD.decode(lines.collect::<String>()).unwrap()
 }
 
 #[tokio::test]
@@ -192,9 +244,11 @@ async fn tokens_need_a_known_key_and_valid_times() {
 
     let other = Fixture::new(|_| {});
     assert_eq!(node.get(&other.token("admin")).await, 401, "another key");
-    let mut cut = good.clone();
-    cut.pop();
-    assert_eq!(node.get(&cut).await, 401, "another signature");
+    let (signed, signature) = good.rsplit_once('.').unwrap();
+    let foreign = other.token("admin");
+    for wrong in ["", &signature[1..], foreign.rsplit_once('.').unwrap().1] {
+        assert_eq!(node.get(&format!("{signed}.{wrong}")).await, 401, "another signature");
+    }
     let (head, rest) = good.split_once('.').unwrap();
     let header = String::from_utf8(BASE64_URL_SAFE_NO_PAD.decode(head).unwrap()).unwrap();
     for alg in ["none", "HS256", "RS256", "ES256"] {
@@ -204,8 +258,57 @@ async fn tokens_need_a_known_key_and_valid_times() {
         let unsigned = forged.rsplit_once('.').unwrap().0;
         assert_eq!(node.get(&format!("{unsigned}.")).await, 401, "{alg}");
     }
+    // A careless library would take the public key for the secret of an HMAC.
+    let header = BASE64_URL_SAFE_NO_PAD.encode(header.replace("EdDSA", "HS256"));
+    let signed = format!("{header}.{}", rest.split_once('.').unwrap().0);
+    let public = der(&node.pems[1]);
+    for secret in [node.pems[1].as_bytes(), &public, &public[public.len() - 32..]] {
+        let signature = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), signed.as_bytes());
+        let forged = format!("{signed}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature));
+        assert_eq!(node.get(&forged).await, 401);
+    }
     let two = [("authorization", &*format!("Bearer {good}"))];
     assert_eq!(node.status(Some(&good), "GET", "/kv/a", &two).await, 401, "two tokens");
+}
+
+#[tokio::test]
+async fn tokens_from_other_libraries_work_and_a_rejection_names_the_claim() {
+    let node = Fixture::new(|_| {});
+    let key = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der(&node.pems[0])).unwrap();
+    let exp = NOW + 3600;
+    let with_fraction = |seconds: u64| format!("{seconds}.5").parse::<Value>().unwrap();
+    for (name, value, status) in [
+        ("iat", with_fraction(NOW), 200),
+        ("exp", with_fraction(exp), 200),
+        ("nbf", with_fraction(NOW), 200),
+        ("alg", json!("Ed25519"), 200),
+        ("alg", json!("Ed448"), 401),
+        ("crit", json!(["x"]), 401),
+        ("sub", json!(null), 401),
+        ("jti", json!(7), 401),
+        ("scope", json!(["admin"]), 401),
+        ("iat", json!("now"), 401),
+        ("iat", json!(exp), 401),
+        ("exp", json!(-1), 401),
+        ("nbf", json!(exp), 401),
+        ("nbf", json!("soon"), 401),
+        ("aud", json!("other"), 401),
+    ] {
+        let mut header = json!({ "alg": "EdDSA", "kid": node.key.thumbprint() });
+        let mut claims =
+            json!({ "sub": "s", "iat": NOW, "exp": exp, "jti": "j", "scope": "admin" });
+        let part = if matches!(name, "alg" | "crit") { &mut header } else { &mut claims };
+        part[name] = value;
+        let parts = [header, claims].map(|part| BASE64_URL_SAFE_NO_PAD.encode(part.to_string()));
+        let signed = parts.join(".");
+        let signature = BASE64_URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes()));
+        let response =
+            node.send(&format!("{signed}.{signature}"), "GET", "/ls", Body::empty()).await;
+        assert_eq!(response.status(), status, "{name}");
+        let text = rig::json(response).await.to_string();
+        assert_eq!(text.contains(name), status == 401, "{name}: {text}");
+        assert_eq!(text.contains("jti"), name == "jti", "only the wrong claim is named: {text}");
+    }
 }
 
 #[tokio::test]
@@ -269,7 +372,7 @@ async fn revoking_a_token_or_removing_its_key_ends_a_waiting_request() {
             assert_eq!(with_token(revoke, "b").await.status(), 200);
             assert_eq!(node.get(&token("b")).await, 200);
         }
-        let ended = tokio::time::timeout(Duration::from_secs(20), waiting).await.unwrap();
+        let ended = tokio::time::timeout(Duration::from_secs(60), waiting).await.unwrap();
         let problem = rig::json(ended).await;
         assert!(problem["detail"].as_str().unwrap().contains(why), "{problem}");
         assert_eq!(node.get(&token("a")).await, 401);
@@ -376,7 +479,7 @@ async fn a_write_that_is_still_being_prepared_is_refused() {
 /// Invalidates the token of a write while the engine holds that write up.
 async fn invalidated_at_the_gate(path: &str, body: &'static str) -> axum::http::StatusCode {
     let engine = Arc::new(Gated::default());
-    let node = Fixture::on(engine.clone(), |it| it.quorum.timeout = Duration::from_secs(60));
+    let node = Fixture::on(engine.clone(), |_| {});
     let token = node.token("admin");
     // The first strong write founds the quorum.
     for path in ["/kv/strong/b", "/kv/slow"] {
@@ -476,6 +579,9 @@ fn invalid_tokens_are_throttled_by_address() {
     assert_eq!(limited(&node, 10, "192.0.2.1", &wrong), 0);
     let held_up = limited(&node, 800, "192.0.2.1", &wrong);
     assert!((600..800).contains(&held_up), "one in eight is checked: {held_up}");
+    let author = Author { address: "192.0.2.1".parse().ok(), ..Author::default() };
+    let refusal = || node.ops.gate().authenticate(Some(&wrong), false, author.clone(), None).err();
+    assert!(std::iter::from_fn(refusal).take(20).any(|it| it.detail.contains("invalid tokens")));
     assert_eq!(limited(&node, 100, "192.0.2.1", &known), 0, "already cached");
     assert!(limited(&node, 800, "192.0.2.1", &new) < 800, "new token in a flood");
     assert_eq!(limited(&node, 10, "192.0.2.2", &wrong), 0, "another address");

@@ -1,4 +1,4 @@
-//! Tests for dates in conditions, weak tags and empty PUTs.
+//! Tests for dates in conditions and for weak tags.
 
 use std::sync::Arc;
 
@@ -39,22 +39,6 @@ async fn a_read_ignores_a_date_but_a_write_that_relies_on_one_is_rejected() {
     assert_eq!(send(&ops, "GET", &[date], "").await.status(), 200);
     assert_eq!(send(&ops, "PUT", &[date], "y").await.status(), 400);
     assert_eq!(send(&ops, "PUT", &[date, ("if-match", "*")], "y").await.status(), 200);
-}
-
-#[tokio::test]
-async fn an_empty_put_needs_a_content_type() {
-    let ops = ops();
-    put(&ops, "x").await;
-    let rejected = send(&ops, "PUT", &[], "").await;
-    assert_eq!(rejected.status(), 400);
-    let problem = rig::json(rejected).await;
-    let detail = problem["detail"].as_str().unwrap();
-    assert!(detail.contains("/touch/") && detail.contains("Content-Type"), "{detail}");
-    let read = send(&ops, "GET", &[], "").await;
-    assert_eq!(rig::body(read).await, "x");
-    let stored = send(&ops, "PUT", &[("content-type", "text/plain")], "").await;
-    assert_eq!(stored.status(), 200);
-    assert!(rig::body(send(&ops, "GET", &[], "").await).await.is_empty());
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! API tests that use an in-memory store and no listener.
+//! API tests that use an in-memory store. Only `timeouts` has a listener.
 
 mod access;
 mod conditions;
@@ -11,4 +11,5 @@ mod operations;
 pub(crate) mod rig;
 mod schemas;
 mod sites;
+mod timeouts;
 mod txn;

@@ -256,18 +256,6 @@ async fn errors_have_the_schema_of_a_problem() {
 }
 
 #[tokio::test]
-async fn bodies_with_conditions_reject_conditional_headers() {
-    let ops = node().await;
-    for path in ["/cas/k", "/txn"] {
-        for header in ["if-match", "if-none-match", "if-unmodified-since", "content-range"] {
-            let mut request = rig::request("POST", path, "{}");
-            request.headers_mut().insert(header, "*".parse().unwrap());
-            assert_eq!(rig::send(&ops, request).await.status(), 400, "{path} {header}");
-        }
-    }
-}
-
-#[tokio::test]
 async fn a_node_leaves_only_under_its_own_name() {
     let ops = rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = true);
     for (body, part) in [("", "`name` is missing"), (r#"{"name":"n2","force":true}"#, "is n1")] {

@@ -38,6 +38,8 @@ pub(crate) fn handles(
     change: impl FnOnce(&mut Config),
 ) -> Handles {
     let mut config = Config::defaults().unwrap();
+    // The writer is a real thread, which a busy machine can stall.
+    config.quorum.timeout = Duration::from_secs(60);
     change(&mut config);
     let audit = if config.audit.enabled {
         let data_dir = Pinned::open(&config.node.data_dir).unwrap();

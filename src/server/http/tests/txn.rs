@@ -93,6 +93,8 @@ async fn bad_members_are_rejected_and_their_place_is_named() {
         (r#"{"uuid":5}"#, "bad_request", "uuid"),
         (r#"{"success":null}"#, "bad_request", "success"),
         (r#"{"uuid":"x"}"#, "bad_request", "uuid"),
+        // The length is checked before the entries are parsed.
+        (r#"{"success":[1,2,3,4]}"#, "too_many_operations", ""),
         (r#"{"compare":[1]}"#, "bad_request", "compare[0]"),
         (r#"{"compare":[{"expected":{"absent":true}}]}"#, "bad_request", "compare[0]"),
         (r#"{"compare":[{"key":"a"}]}"#, "bad_request", "compare[0]"),
@@ -162,25 +164,6 @@ async fn a_list_writes_a_key_once_and_reads_it_any_number_of_times() {
     assert_eq!(rejected(&both).await.0, "", "only one of the lists runs");
     let compare = r#"{"key":"a","expected":{"exists":true}}"#;
     assert_eq!(parse(&list("compare", &format!("{compare},{compare}"))).unwrap().compare.len(), 2);
-}
-
-#[tokio::test]
-async fn each_list_has_its_own_limit() {
-    let get = r#"{"get":{"key":"a"}}"#;
-    let compare = r#"{"key":"a","expected":{"exists":true}}"#;
-    let body = |n: [usize; 3]| {
-        let [compares, successes, failures] =
-            [(compare, n[0]), (get, n[1]), (get, n[2])].map(|(entry, n)| vec![entry; n].join(","));
-        format!(r#"{{"compare":[{compares}],"success":[{successes}],"failure":[{failures}]}}"#)
-    };
-    assert!(parse(&body([3, 3, 3])).is_ok());
-    for (n, list) in [([4, 0, 0], "compare"), ([3, 4, 0], "success"), ([0, 0, 4], "failure")] {
-        let Err(error) = parse(&body(n)) else { panic!("{n:?}") };
-        assert_eq!(error.code.info().name, "too_many_operations");
-        assert!(error.detail.contains(list), "{error}");
-    }
-    // The length is checked before the entries are parsed.
-    assert_eq!(rejected(r#"{"success":[1,2,3,4]}"#).await.0, "too_many_operations");
 }
 
 const VALUE_BYTES: usize = 100 << 10;

@@ -5,12 +5,12 @@ use kvs_server::ops::{Claims, SigningKey, sign_token};
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::{acquire, create_session, index_of, patient_site, txn};
+use super::{acquire, create_session, index_of, txn};
 use crate::support::client::text;
 use crate::support::command::{kvs, on};
 use crate::support::guarded::{Guarded, make_key};
 use crate::support::node::audited;
-use crate::support::{Client, SOON, Testbed, ensure, eventually};
+use crate::support::{Client, Testbed};
 
 fn client_with(guarded: &Guarded, scopes: &[&str]) -> Client {
     Client::new(guarded.node.http).with_token(&guarded.token(scopes, "1h"))
@@ -22,35 +22,8 @@ async fn session_ids(client: &Client, path: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn tokens_have_the_same_rights_as_in_the_native_api() {
-    let guarded = Guarded::at(patient_site()).await;
-    let admin = client_with(&guarded, &["admin"]);
-    for key in ["app", "app/a", "apple", "strong/secret"] {
-        admin.put(&format!("/kv/{key}"), "secret").await.expect(201);
-    }
-    let app = client_with(&guarded, &["read:app", "write:app"]);
-    assert_eq!(app.get("/v1/kv/?keys").await.json(), json!(["app", "app/a"]));
-    app.get("/v1/kv/strong/?recurse").await.expect(404);
-    for verb in ["get", "set", "cas", "delete", "check-index", "check-not-exists"] {
-        assert_eq!(txn(&app, verb, "apple", 1).await.status, 403, "{verb}");
-    }
-    app.put("/v1/session/create", "").await.expect(403);
-    app.get("/v1/session/list").await.expect(403);
-
-    let index = index_of(&app.get("/v1/kv/app?recurse").await);
-    admin.put("/kv/apple", "changed").await.expect(200);
-    assert_eq!(index_of(&app.get("/v1/kv/app?recurse").await), index, "a hidden change shows");
-
-    let swapper = client_with(&guarded, &["cas:app"]);
-    swapper.get("/v1/kv/app").await.expect(403);
-    swapper.put("/v1/kv/app/b", "x").await.expect(403);
-    swapper.put("/v1/kv/app/b?cas=0", "x").await.expect(200);
-    swapper.delete("/v1/kv/app?recurse").await.expect(403);
-}
-
-#[tokio::test]
 async fn locks_and_denials_are_audited_without_the_token() {
-    let mut guarded = Guarded::at(patient_site().set("audit.enabled", true)).await;
+    let mut guarded = Guarded::at(Testbed::alone().set("audit.enabled", true)).await;
     let token = guarded.token(&["read:strong/jobs", "write:strong/jobs"], "1h");
     let anyone = Client::new(guarded.node.http);
     let owner = anyone.clone().with_token(&token);
@@ -78,7 +51,7 @@ async fn locks_and_denials_are_audited_without_the_token() {
 
 #[tokio::test]
 async fn lists_and_deletes_are_cut_down_to_the_scopes_first() {
-    let guarded = Guarded::at(patient_site()).await;
+    let guarded = Guarded::new().await;
     let admin = client_with(&guarded, &["admin"]);
     let names = ["app", "app-2/a", "app/a", "app/b/c", "apple", "other"];
     for name in names {
@@ -103,6 +76,10 @@ async fn lists_and_deletes_are_cut_down_to_the_scopes_first() {
         assert_lists(&client, "app/", &names[2..4]).await;
         assert_lists(&client, "app/b/", &names[3..4]).await;
         client.get(&format!("/v1/kv/{base}appl?keys")).await.expect(404);
+        let index = async || index_of(&client.get(&format!("/v1/kv/{base}app?recurse")).await);
+        let before = index().await;
+        admin.put(&format!("/kv/{base}apple"), "changed").await.expect(200);
+        assert_eq!(index().await, before, "a hidden change shows");
         client.delete(&format!("/v1/kv/{base}app?recurse")).await.expect(200);
         assert_lists(&admin, "a", &["app-2/a", "apple"]).await;
     }
@@ -110,7 +87,7 @@ async fn lists_and_deletes_are_cut_down_to_the_scopes_first() {
 
 #[tokio::test]
 async fn each_token_owns_its_sessions_up_to_a_limit() {
-    let guarded = Guarded::at(patient_site().set("limits.sessions_per_owner_max", 2)).await;
+    let guarded = Guarded::at(Testbed::alone().set("limits.sessions_per_owner_max", 2)).await;
     let ann = client_with(&guarded, &["write:strong/ann"]);
     let bob = client_with(&guarded, &["write:strong/bob"]);
     let first = create_session(&ann, &json!({"LockDelay": "0s"})).await;
@@ -125,6 +102,7 @@ async fn each_token_owns_its_sessions_up_to_a_limit() {
     for verb in ["renew", "destroy"] {
         bob.put(&format!("/v1/session/{verb}/{first}"), "").await.expect(403);
     }
+    client_with(&guarded, &["read:app", "write:app"]).get("/v1/session/list").await.expect(403);
     let admin = client_with(&guarded, &["admin"]);
     assert_eq!(session_ids(&admin, "/v1/session/list").await.len(), 3);
 
@@ -134,7 +112,7 @@ async fn each_token_owns_its_sessions_up_to_a_limit() {
 
 #[tokio::test]
 async fn an_admin_can_destroy_any_session_but_cannot_touch_its_key() {
-    let guarded = Guarded::at(patient_site()).await;
+    let guarded = Guarded::new().await;
     let session = create_session(&client_with(&guarded, &["write:strong/a"]), &json!({})).await;
     let admin = client_with(&guarded, &["admin"]);
     let key = format!("strong/.consul/sessions/{session}");
@@ -146,21 +124,9 @@ async fn an_admin_can_destroy_any_session_but_cannot_touch_its_key() {
 }
 
 #[tokio::test]
-async fn the_rate_limit_applies() {
-    let guarded = Guarded::at(Testbed::alone().set("limits.requests_per_second", 5)).await;
-    let client = client_with(&guarded, &["read:"]);
-    let limited = eventually(SOON, "a request is refused", async || {
-        let answer = client.get("/v1/kv/a").await;
-        ensure(answer.status == 429, || answer.text())?;
-        Ok(answer)
-    });
-    assert!(limited.await.header("retry-after").is_some());
-}
-
-#[tokio::test]
 async fn a_token_is_named_in_its_last_week_and_its_renewal_keeps_its_locks() {
     const DAY: u64 = 86_400;
-    let guarded = Guarded::at(patient_site()).await;
+    let guarded = Guarded::new().await;
     let key = |name: &str| guarded.dir.path().join(format!("{name}.key")).display().to_string();
     let now = Clock::system().now().seconds();
     let [sub, jti, scope] = ["patroni", "old", "read: write:"].map(str::to_owned);

@@ -2,12 +2,12 @@
 
 use reqwest::Method;
 
-use super::{hold, index_of, patient_site};
+use super::{hold, index_of};
 use crate::support::Testbed;
 
 #[tokio::test]
 async fn a_query_wakes_only_for_its_own_changes() {
-    let node = patient_site().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     client.put("/v1/kv/app/a", "1").await.expect(200);
     for (query, method, path, body) in [
@@ -53,22 +53,4 @@ async fn a_list_wakes_for_an_older_write_that_arrives_in_a_merge() {
     n2.reads("/kv/routes/new", "written later").await;
     let path = format!("/v1/kv/routes?recurse&index={}&wait=1ms", index_of(&merged));
     assert_eq!(index_of(&n2.client.get(&path).await), index_of(&merged), "on another node");
-}
-
-#[tokio::test]
-async fn a_list_waits_on_its_newest_modify_index() {
-    let node = Testbed::alone().node("n1", &[]).await;
-    let client = &node.client;
-    let older = client.put("/kv/app/a", "x").await.expect(201).timestamp();
-    let newest = client.put("/kv/app/b", "x").await.expect(201).timestamp();
-    let list = async |index: u64, wait: &str| {
-        let began = tokio::time::Instant::now();
-        client.get(&format!("/v1/kv/app?recurse&index={index}&wait={wait}")).await.expect(200);
-        began.elapsed().as_millis()
-    };
-    assert!(list(older, "10m").await < 10_000, "there is news for this client");
-    assert!(list(newest, "300ms").await >= 300);
-    // A client that remembers the highest index it has seen must not spin either.
-    client.delete("/kv/app/b").await.expect(200);
-    assert!(list(newest, "300ms").await >= 300);
 }

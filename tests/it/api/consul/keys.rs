@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use serde_json::{Value, json};
 
-use super::{acquire, create_session, pair, patient_site, three_voters, txn};
+use super::{acquire, create_session, pair, three_voters, txn};
 use crate::support::client::text;
 use crate::support::command::{on, on_with};
 use crate::support::{Client, SOON, Testbed, ensure, eventually};
@@ -17,14 +17,14 @@ fn value_of(pair: &Value) -> Vec<u8> {
 
 #[tokio::test]
 async fn an_import_keeps_flags_but_not_sessions() {
-    let source = patient_site().node("n1", &[]).await;
+    let source = Testbed::alone().node("n1", &[]).await;
     source.client.put("/v1/kv/a?flags=42", "x").await.expect(200);
     let native = source.client.get("/kv/a").await;
     assert_eq!(native.header("content-type"), Some("application/octet-stream; consul-flags=42"));
     let session = create_session(&source.client, &json!({})).await;
     assert!(acquire(&source.client, "strong/a", &session).await);
 
-    let target = patient_site().node("n2", &[]).await;
+    let target = Testbed::alone().node("n2", &[]).await;
     let exported = on(&source, &["export"]).expect(0);
     let imported = on_with(&target, &["import", "-"], &exported.out).expect(0);
     assert_eq!(imported.text().trim(), "imported 2 records, 1 skipped");
@@ -45,7 +45,7 @@ async fn increment(client: &Client, mut times: u32) {
 #[tokio::test]
 #[ignore = "slow"]
 async fn swaps_through_all_nodes_lose_no_increment() {
-    let nodes = three_voters("60s").await.nodes;
+    let nodes = three_voters(Testbed::clustered()).await.nodes;
     nodes[0].client.put("/v1/kv/strong/n", vec![0]).await.expect(200);
     join_all(nodes.iter().chain(&nodes).map(|node| increment(&node.client, 20))).await;
     assert_eq!(value_of(&pair(&nodes[1].client, "strong/n").await), [120]);
@@ -54,7 +54,7 @@ async fn swaps_through_all_nodes_lose_no_increment() {
 #[tokio::test]
 async fn a_request_beyond_a_limit_is_refused_and_changes_nothing() {
     const MIB: usize = 1 << 20;
-    let testbed = patient_site()
+    let testbed = Testbed::alone()
         .set("limits.value_bytes_max", 1 << 20)
         .set("limits.body_bytes_max", 2 << 20)
         .set("limits.txn_operations_max", 8);
@@ -93,7 +93,7 @@ async fn a_transaction_cannot_name_a_tree() {
 
 #[tokio::test]
 async fn passing_trouble_has_the_status_that_clients_retry() {
-    let node = patient_site().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let session = create_session(&node.client, &json!({})).await;
     node.client.put("/v1/kv/a", "x").await.expect(200);
     node.client.put("/cluster/mode", r#"{"mode": "read_only"}"#).await.expect(200);
@@ -108,7 +108,7 @@ async fn passing_trouble_has_the_status_that_clients_retry() {
 #[ignore = "slow"]
 async fn any_number_of_strong_keys_is_listed_deleted_and_freed() {
     const KEYS: usize = 1010;
-    let node = patient_site().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let session = create_session(client, &json!({"Behavior": "delete", "LockDelay": "0s"})).await;
     let write = async |path: String| assert_eq!(client.put(&path, "x").await.text(), "true");
@@ -130,7 +130,7 @@ async fn any_number_of_strong_keys_is_listed_deleted_and_freed() {
 
 #[tokio::test]
 async fn only_a_prefix_under_strong_deletes_strong_keys() {
-    let node = patient_site().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     node.client.put("/kv/strong/lock", "x").await.expect(201);
     for prefix in ["", "str", "strong"] {
         node.client.put("/kv/stronger", "x").await.expect(201);

@@ -3,12 +3,13 @@
 use futures_util::future::join_all;
 use serde_json::json;
 
-use super::{acquire, create_session, hold, pair, patient_site, three_voters};
+use super::{acquire, create_session, hold, pair, three_voters};
+use crate::support::Testbed;
 
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_lock_has_one_holder_through_all_nodes() {
-    let nodes = three_voters("60s").await.nodes;
+    let nodes = three_voters(Testbed::clustered()).await.nodes;
     let mut rivals = Vec::new();
     for node in nodes.iter().chain(&nodes) {
         rivals.push((&node.client, create_session(&node.client, &json!({})).await));
@@ -26,7 +27,7 @@ async fn a_lock_has_one_holder_through_all_nodes() {
 
 #[tokio::test]
 async fn the_keys_of_an_ended_session_go_at_once_and_keep_their_delay() {
-    let node = patient_site().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let client = &node.client;
     let holder = create_session(client, &json!({"Behavior": "delete", "LockDelay": "60s"})).await;
     let keys = ["strong/a", "strong/tree/b", "strong/web/1/x", "strong/web/1/y"];
@@ -49,7 +50,7 @@ async fn the_keys_of_an_ended_session_go_at_once_and_keep_their_delay() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_holder_is_told_when_its_node_loses_the_majority() {
-    let nodes = three_voters("10s").await.nodes;
+    let nodes = three_voters(Testbed::clustered().set("quorum.timeout", "10s")).await.nodes;
     let client = &nodes[2].client;
     let holder = create_session(client, &json!({})).await;
     assert!(acquire(client, "strong/job", &holder).await);
@@ -65,7 +66,7 @@ async fn a_holder_is_told_when_its_node_loses_the_majority() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_session_expires_after_a_restart() {
-    let node = patient_site().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let holder = create_session(&node.client, &json!({"TTL": "10s", "Behavior": "delete"})).await;
     assert!(acquire(&node.client, "strong/job", &holder).await);
     let node = node.kill_and_restart().await;

@@ -13,14 +13,7 @@ use tokio::task::JoinHandle;
 use crate::support::client::text;
 use crate::support::{Answer, Client, Cluster, SOON, Testbed, ensure, eventually};
 
-/// A node that gives the quorum time, however busy the machine is.
-fn patient_site() -> Testbed {
-    Testbed::alone().set("quorum.timeout", "60s")
-}
-
-async fn three_voters(timeout: &str) -> Cluster {
-    let testbed =
-        Testbed::clustered().set("quorum.timeout", timeout).set("gossip.probe_period", "1s");
+async fn three_voters(testbed: Testbed) -> Cluster {
     let cluster = testbed.cluster(3).await;
     cluster.nodes[0].init_quorum().await;
     for node in &cluster.nodes {

@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::{pair, patient_site};
+use super::pair;
 use crate::support::client::text;
-use crate::support::{Answer, Client};
+use crate::support::{Answer, Client, Testbed};
 
 const RECORDING: &str = include_str!("../../../e2e/consul/recorded.txt");
 
@@ -130,7 +130,7 @@ fn comparable(value: Value) -> Value {
 
 #[tokio::test]
 async fn responses_match_those_of_consul() {
-    let node = patient_site().node("n1", &[]).await;
+    let node = Testbed::alone().node("n1", &[]).await;
     let mut conversation =
         Conversation { client: node.client.clone(), sessions: Vec::new(), index: String::new() };
     let exchanges = exchanges();
