@@ -399,7 +399,8 @@ async fn a_member_does_not_leave_without_naming_the_sites_that_it_would_strand()
 #[tokio::test]
 #[ignore = "slow"]
 async fn the_last_missing_member_stays_listed_until_it_is_retired() {
-    let mut cluster = Testbed::clustered().set("gossip.forget_after", "1s").cluster(3).await;
+    let testbed = Testbed::clustered().detecting_failures().set("gossip.forget_after", "1s");
+    let mut cluster = testbed.cluster(3).await;
     cluster.nodes[0].place.bear("cannot sync with");
     cluster.nodes[1..].iter_mut().for_each(Node::kill);
     let hub = &cluster.nodes[0];

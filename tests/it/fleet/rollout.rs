@@ -64,7 +64,7 @@ async fn only_a_sites_own_report_on_this_very_apply_counts() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_site_that_lacks_something_is_not_up_to_date() {
-    let cluster = Testbed::clustered().steady().cluster(2).await;
+    let cluster = Testbed::clustered().cluster(2).await;
     let hub = &cluster.nodes[0];
     let link = Relay::to(hub.peer.unwrap()).await;
     let join = site::add(hub, "van", &["--read", "app", "--hub", &link.address.to_string()]);

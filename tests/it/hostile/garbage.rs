@@ -16,6 +16,7 @@ use kvs_core::proto::wire::{
 use kvs_runtime::clock::Clock;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::Instant;
 
 use crate::support::client::noise;
 use crate::support::impostor::Impostor;
@@ -36,7 +37,11 @@ async fn unharmed(cluster: &Cluster) {
 }
 
 async fn pair() -> Cluster {
-    let cluster = Testbed::clustered().cluster(2).await;
+    pair_on(Testbed::clustered()).await
+}
+
+async fn pair_on(testbed: Testbed) -> Cluster {
+    let cluster = testbed.cluster(2).await;
     cluster.nodes[0].client.put("/kv/before", "kept").await.expect(201);
     cluster.converged().await;
     cluster
@@ -245,7 +250,7 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
     let cluster = pair().await;
     let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     let fingerprint = node.client.fingerprint().await;
-    let refusals = async || refused(node, "secret").await;
+    let began = Instant::now();
     let wrong = Testbed::clustered();
     let push = push(vec![record("stolen", b"x")]);
     let hello = Peer::dial(testbed, "n9", node).await.expect("the certificate is good");
@@ -267,11 +272,18 @@ async fn a_stolen_certificate_alone_tells_and_changes_nothing() {
         let came = peer.pesters(&attempt).await;
         assert!(came.is_empty(), "{round}: {came:?}");
     }
-    assert_eq!(refusals().await, 1000);
+    // The node counts a refusal after it has closed the connection, and a stall makes it a timeout.
+    eventually(SOON, "every refusal is counted", async || {
+        let counts = [refused(node, "secret").await, refused(node, "timeout").await];
+        ensure(counts[0] + counts[1] >= 1000 && (900..=1000).contains(&counts[0]), || {
+            format!("{counts:?}")
+        })
+    })
+    .await;
     node.logs(&["WARN", "refused", "n9", "gossip.key_file"]).await;
     let lines = node.log().lines().filter(|line| line.contains("refused")).count();
     // The limit is ten lines per ten seconds, plus a summary.
-    assert!(lines < 200, "{lines} lines of the log");
+    assert!(lines as u64 <= 11 * (began.elapsed().as_secs() / 10 + 2), "{lines} lines of the log");
     assert_eq!(node.client.fingerprint().await, fingerprint);
     node.client.get("/kv/stolen").await.refused(404, "key_not_found");
     unharmed(&cluster).await;
@@ -560,7 +572,8 @@ async fn a_session_with_senseless_requests_is_answered_or_ended() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_session_ends_when_a_member_lies() {
-    let cluster = pair().await;
+    // The cluster converges only once it has noticed that the impostor is gone.
+    let cluster = pair_on(Testbed::clustered().detecting_failures()).await;
     let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     let turn = AtomicUsize::new(0);
     let lies = move |request: Request| {
@@ -593,7 +606,11 @@ async fn a_session_ends_when_a_member_lies() {
     let liar = Impostor::join(testbed, "n9", node, lies).await;
     node.shows(&liar.id, "alive").await;
     grows(node, "kvs_peer_refused_total", &[("reason", "malformed")], before + 6).await;
-    assert_eq!(node.client.cluster().await["converged"], false, "its fingerprint differs");
+    eventually(SOON, "its fingerprint differs", async || {
+        let shown = node.client.cluster().await;
+        ensure(shown["converged"] == false, || shown.to_string())
+    })
+    .await;
     // None of its records were accepted, and other sessions still work.
     node.client.put("/kv/meanwhile", "x").await.expect(201);
     let other = &cluster.nodes[1];
@@ -611,7 +628,8 @@ async fn a_session_ends_when_a_member_lies() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_session_with_a_silent_member_times_out() {
-    let cluster = pair().await;
+    // The cluster converges only once it has noticed that the impostor is gone.
+    let cluster = pair_on(Testbed::clustered().detecting_failures()).await;
     let (node, testbed) = (&cluster.nodes[0], &cluster.testbed);
     let failed = [("side", "pull"), ("outcome", "failed")];
     let before = node.client.metric("kvs_sync_sessions_total", &failed).await;

@@ -47,7 +47,8 @@ async fn commands_keep_what_they_write_from_other_users_but_not_what_a_locked_co
     let edit = in_terminal(node.url(), "umask 022; EDITOR='stat -c %a' $KVS edit a");
     let shown = finish(edit, b"").expect(0).text();
     assert!(shown.starts_with("600\r\n"), "{shown}");
-    let shown = openly(&["--url", node.url(), "lock", "l", "--", "sh", "-c", "umask"]);
+    let shown =
+        openly(&["--url", node.url(), "lock", "l", "--ttl", "5m", "--", "sh", "-c", "umask"]);
     assert_eq!(shown, "0022\n");
     node.stop().await;
 }
