@@ -62,13 +62,15 @@ usage() {
 }
 
 work=$(mktemp -d)
-mkdir "$work"/{ssh,facts}
+mkdir "$work/facts"
+# The path of a socket is limited to about 100 bytes, which leaves no room for a long TMPDIR.
+sockets=$(mktemp -d /tmp/kvs-ssh.XXXXXX 2>/dev/null) || sockets=''
 at_exit() {
     local socket
-    for socket in "$work"/ssh/*; do
+    for socket in ${sockets:+"$sockets"/*}; do
         [[ ! -S $socket ]] || ssh -o "ControlPath=$socket" -O exit host 2>/dev/null || true
     done
-    rm -rf "$work"
+    rm -rf "$work" ${sockets:+"$sockets"}
     rmdir "${locked:-}" 2>/dev/null || true
     [[ -z $saved ]] || warn "$saved has changed; save a copy, and pass it on to your team"
     ((${#missed[@]} == 0)) || fail "the old credentials may still work on ${!missed[*]};" \
@@ -77,8 +79,8 @@ at_exit() {
 trap at_exit EXIT
 # Extra options for tests, or for ports and keys that are not in ~/.ssh/config.
 read -r -a ssh_options <<<"${CLUSTER_SSH_OPTIONS:-}"
-ssh_options+=(-o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10 -o ControlMaster=auto
-    -o ControlPersist=60 -o "ControlPath=$work/ssh/%C")
+ssh_options+=(-o BatchMode=yes -o ConnectTimeout=10 -o ServerAliveInterval=10)
+[[ -z $sockets ]] || ssh_options+=(-o ControlMaster=auto -o ControlPersist=60 -o "ControlPath=$sockets/%C")
 
 # --- steps ----------------------------------------------------------------------------------------
 
