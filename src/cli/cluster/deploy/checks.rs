@@ -325,6 +325,9 @@ pub(super) fn login_advice(situation: &Situation, name: &str) -> Option<String> 
     })
 }
 
+/// The first rotation keeps a removed host from syncing, and the second keeps it from gossiping.
+pub(super) const LOCK_OUT: &str = "run: deploy/cluster.sh rotate-certs, and then rotate-gossip-key";
+
 /// Says what to do about a node that a command cannot use.
 pub(super) fn if_missing(situation: &Situation, keys: &Keys, name: &str) -> String {
     let is_listed = situation.views().flat_map(|node| &node.members).any(|it| it == name);
@@ -392,4 +395,10 @@ pub(super) fn unlisted(situation: &Situation, keys: &Keys) -> BTreeSet<String> {
             && check_name(name).is_ok()
     };
     all.filter(is_unlisted).cloned().collect()
+}
+
+/// Whether a command has removed this host, and it has not rejoined. The nodes may list it all the
+/// same, because gossip needs no certificate.
+pub(super) fn stays_removed(situation: &Situation, keys: &Keys, name: &str) -> bool {
+    keys.ledger.knows(name) && !keys.has_member(name) && !situation.is_connected(name)
 }

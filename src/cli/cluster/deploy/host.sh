@@ -237,10 +237,17 @@ do_read() { connect && retry $((patience < 30 ? patience : 30)) "${client[@]}" l
 # A node polls its secret file every two seconds.
 do_gossip() { sleep 3 && await --gossip-key; }
 
+is_forgotten() {
+    local members
+    members=$("${client[@]}" -o json members) && [[ ${members//[[:space:]]/} != *"\"name\":\"$1\""* ]]
+}
+
+forget() { is_forgotten "$1" || { "${client[@]}" leave "$1" --force && retry 10 is_forgotten "$1"; }; }
+
 # do_forget NAME SECONDS: a member that has just been locked out takes a while to count as down.
 do_forget() {
     connect
-    retry "$2" "${client[@]}" leave "$1" --force 2>/dev/null ||
+    retry "$2" forget "$1" 2>/dev/null ||
         echo "$1 still counts as a member, until it is down or locked out and \`up\` has run" >&2
 }
 

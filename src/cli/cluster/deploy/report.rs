@@ -25,6 +25,11 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
     let mut steps =
         vec![row(["node", "address", "service", "version", "revision", "keys", "state"])];
     let mut troubled = Vec::new();
+    // A node cannot know of a removal, and would advise giving that host a certificate.
+    let is_about_removed_host = |warning: &str| {
+        let peer = warning.strip_prefix("no sync with: ").and_then(|it| it.split_once(':'));
+        peer.is_some_and(|(name, _)| checks::stays_removed(situation, keys, name))
+    };
     for node in &situation.inventory.nodes {
         let Node { name, address, .. } = node;
         let facts = match situation.facts.get(name) {
@@ -78,20 +83,38 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         let count = facts.node.as_ref().map_or("-".to_owned(), |node| node.keys.to_string());
         let revision = host.record.ledger.revision.to_string();
         steps.push(row([name, address, service, version, &revision, &count, &state]));
-        notes.extend(facts.node.iter().flat_map(|node| node.warnings.clone()));
+        let warnings = facts.node.iter().flat_map(|node| &node.warnings);
+        notes.extend(warnings.filter(|it| !is_about_removed_host(it)).cloned());
         steps.extend(notes.iter().map(|note| Step::Say(format!("{:<12} {note}", ""))));
     }
     steps.extend(unfinished(keys).into_iter().chain(odd_voters(situation, keys)).map(Step::Warn));
     let unlisted = checks::unlisted(situation, keys);
     for name in &unlisted {
-        steps.push(row([name, "-", "-", "-", "-", "-", "a member, but not in the inventory"]));
-        steps.push(Step::Say(format!("{:<12} Add its line. {}", "", checks::if_gone(name))));
+        let (state, advice) = if checks::stays_removed(situation, keys, name) {
+            ("removed, but the nodes still list it", if_still_listed(keys, name))
+        } else {
+            (
+                "a member, but not in the inventory",
+                format!("Add its line. {}", checks::if_gone(name)),
+            )
+        };
+        steps.push(row([name, "-", "-", "-", "-", "-", state]));
+        steps.push(Step::Say(format!("{:<12} {advice}", "")));
         troubled.push(name);
     }
     if !troubled.is_empty() {
         steps.push(Step::Fail(format!("something is wrong with {}", troubled.join(", "))));
     }
     steps
+}
+
+fn if_still_listed(keys: &Keys, name: &str) -> String {
+    let lock_out = if keys.ledger.removed_but_trusted().contains(name) {
+        "rotate-certs, and then with rotate-gossip-key"
+    } else {
+        "rotate-gossip-key, because rotate-certs has only stopped it from syncing"
+    };
+    format!("If it is still running, lock it out with {lock_out}. Then run: deploy/cluster.sh up")
 }
 
 /// Names a lockout or a rotation that has yet to be completed.

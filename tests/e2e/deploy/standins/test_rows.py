@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from rig import eventually
+from rig.skipping import skip
 from world import DEPLOY, HERE, files_in
 
 BRIEFLY = 30  # seconds, for a command that is expected to fail
@@ -584,14 +585,39 @@ def test_a_dead_voter_is_replaced_with_two_commands(world, removes_first):
     if removes_first:
         # The new setting restarts the other voters, which the majority depends on.
         world.write_inventory([*others, new], "set sync.interval 7s")
-        world.must(f"remove {dead} --dead", "up")
+        world.must(f"remove {dead} --dead", "up", "status")
     else:
         world.write_inventory([*hosts, new])
-        world.must("up", f"remove {dead} --dead")
+        world.must("up", f"remove {dead} --dead", "status")
     assert new.voters() == [host.name for host in [*others, new]]
     assert new.get("strong/value") == "kept"
-    # Another member can learn of the removal a moment after the command has ended.
-    eventually("status finds nothing wrong", lambda: world.cluster("status").status == 0)
+
+
+def test_a_removal_does_not_rely_on_gossip(world):
+    *others, dead = world.install(3)
+    dead.switch_off()
+    for host in others:
+        blocked = host.run("ip rule add dport 7946 blackhole")
+        if blocked.status != 0:
+            skip("a removal without gossip", f"cannot add a routing rule: {blocked.output.strip()}")
+    world.must(f"remove {dead} --dead")
+    for host in others:
+        assert dead.name not in host.run("kvs --url unix:/run/kvs/kvs.sock members").succeeded()
+
+
+@pytest.mark.long
+def test_the_advice_silences_a_removed_host_that_is_switched_on_again(world):
+    first, _, removed = world.install(3)
+    removed.switch_off()
+    world.must(f"remove {removed} --dead", "rotate-certs")
+    removed.switch_on()
+    removed.systemctl("start")
+    eventually("it gossips", lambda: f"no sync with {removed}" in " ".join(first.kvs("status").output.split()))
+    ended = world.cluster("status")
+    ended.failed("rotate-certs", "rotate-gossip-key", "run: deploy/cluster.sh up")
+    assert "cert node" not in ended.output and "Add its line" not in ended.output
+    world.must("rotate-gossip-key", "up", "status")
+    assert removed.is_active()
 
 
 @pytest.mark.long

@@ -4,7 +4,7 @@
 //! failed or stolen node therefore cannot block these commands.
 
 use super::Planner;
-use crate::cluster::deploy::checks::{self, Host};
+use crate::cluster::deploy::checks::{self, Host, LOCK_OUT};
 use crate::cluster::deploy::keys::{Keys, THIEF};
 use crate::cluster::deploy::step::{Action, Call, Question, Step};
 use crate::cluster::deploy::{Changes, Command, refused, report};
@@ -81,15 +81,17 @@ impl Planner<'_> {
             self.steps.push(Step::Miss(name));
         }
         for name in checks::unlisted(self.situation, &self.keys) {
-            self.warn(checks::not_in_inventory(&name));
-            self.steps.push(Step::Miss(name));
+            if !checks::stays_removed(self.situation, &self.keys, &name) {
+                self.warn(checks::not_in_inventory(&name));
+                self.steps.push(Step::Miss(name));
+            }
         }
         let removed = Vec::from_iter(self.keys.ledger.removed_but_trusted()).join(", ");
         if !removed.is_empty() {
             self.warn(format!(
                 "these removed hosts may still have valid certificates: {removed}. If one is \
                  switched on, it rejoins, and the old credentials work there. To lock them out, \
-                 run: deploy/cluster.sh rotate-certs"
+                 {LOCK_OUT}"
             ));
         }
     }

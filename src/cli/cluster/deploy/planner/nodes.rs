@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use similar::{ChangeTag, TextDiff};
 
 use super::Planner;
-use crate::cluster::deploy::checks::Host;
+use crate::cluster::deploy::checks::{Host, LOCK_OUT};
 use crate::cluster::deploy::facts::{Facts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, Question, Step};
 use crate::cluster::deploy::{Command, Files, Situation, refused, report};
@@ -305,11 +305,12 @@ impl<'a> Planner<'a> {
         Ok(())
     }
 
-    /// Has a node that lists the member drop it. That node tells the others.
+    /// Has every node that lists the member drop it. One node would tell the others, but the next
+    /// command could be faster than that gossip.
     fn forget(&mut self, member: &str, seconds: u32) {
-        if let Some(asked) = self.hosts.iter().find(|host| host.lists(member)).cloned() {
-            self.ask(&asked, Action::Forget { member: member.to_owned(), seconds }, "");
-        }
+        let forget = Action::Forget { member: member.to_owned(), seconds };
+        let listing = self.names(|host| host.lists(member));
+        self.together(listing.iter().map(|name| Call::new(name, forget.clone(), "")).collect());
     }
 
     /// Returns the latest account of the quorum among the hosts that stay.
@@ -448,7 +449,7 @@ impl<'a> Planner<'a> {
         self.steps.push(Step::Drop(name.to_owned()));
         self.finish(&format!("removed {name}"));
         self.say("now run: deploy/cluster.sh up");
-        self.say("its keys stay valid until you run: deploy/cluster.sh rotate-certs");
+        self.say(format!("its keys stay valid until you {LOCK_OUT}"));
         Ok(())
     }
 
@@ -483,14 +484,14 @@ impl<'a> Planner<'a> {
         self.finish(&format!("removed {name}"));
         if self.order.dead {
             self.say(format!(
-                "its key stays valid until the next rotate-certs. If somebody else may have its \
-                 disk, now or later, run: deploy/cluster.sh remove {name} --stolen"
+                "its keys stay valid until the next rotate-certs and rotate-gossip-key. If somebody \
+                 else may have its disk, now or later, run: deploy/cluster.sh remove {name} --stolen"
             ));
             self.say("add any replacement to the inventory, and run: deploy/cluster.sh up");
         } else if !self.keys.stolen().is_empty() {
             self.say(format!(
                 "its keys still work. To lock it out, give {}new/ca.pem to your HTTPS clients, and \
-                 run: deploy/cluster.sh rotate-certs, and then rotate-gossip-key",
+                 {LOCK_OUT}",
                 self.keys.place
             ));
         }

@@ -470,7 +470,7 @@ fn a_dead_host_is_replaced_with_two_commands_and_can_be_called_stolen_later() {
         world.refuses(0, "remove n3 --dead --force", "contradicts");
         world.operators[0].inventory.nodes.push("n5".to_owned());
         let said = commands.map(|command| world.must(0, command)).concat();
-        assert!(said.contains("its key stays valid"), "{said}");
+        assert!(said.contains("its keys stay valid"), "{said}");
         assert_eq!(world.voters, ["n1", "n2", "n5"]);
         assert!(world.must(0, "rotate-certs").contains("can return"));
         world.must(0, "remove n3 --stolen");
