@@ -74,6 +74,6 @@ fn note_failure(
     let why = result.error.as_deref().unwrap_or_default();
     shared.statuses.set_error(result.id, why);
     if end != SessionEnd::Failed || connection.pacer().keeps_failing() {
-        shared.statuses.outages().begin(connection.peer(), why, reason, shared.clock.instant());
+        shared.statuses.cannot_sync(connection.peer(), why, reason);
     }
 }

@@ -80,6 +80,7 @@ impl Statuses {
         self.change(id, |status| {
             status.reach = Reach::Untried;
             status.is_synced = false;
+            status.cannot_sync = false;
             status.error = None;
             status.clock_skew_ms = None;
         });
@@ -92,6 +93,12 @@ impl Statuses {
             self.set_error(member.id, why);
             self.outages().begin(member, why, reason, self.clock.instant());
         }
+    }
+
+    /// Records that sessions with a connected member fail for a lasting reason.
+    pub(super) fn cannot_sync(&self, member: &Member, why: &str, reason: &'static str) {
+        self.change(member.id, |status| status.cannot_sync = true);
+        self.outages().begin(member, why, reason, self.clock.instant());
     }
 
     /// Records why data cannot be exchanged with a peer. The next complete session clears it.
@@ -129,6 +136,7 @@ impl Statuses {
             status.last_sync_at = Some(self.clock.now());
             status.synced_from = Some(began);
             status.is_synced = true;
+            status.cannot_sync = false;
         });
     }
 

@@ -264,6 +264,9 @@ pub struct PeerStatus {
     pub reach: Reach,
     /// The latest connection or session error. Cleared when a session succeeds.
     pub error: Option<String>,
+    /// Whether sessions fail for a lasting reason, such as a low disk or a wrong clock. An `error`
+    /// alone may be left over from a dial or a broken connection.
+    pub cannot_sync: bool,
     /// When the latest session ended, regardless of which side started it.
     pub last_sync_at: Option<Timestamp>,
     /// When that session began. This node has since seen all that the peer had then.

@@ -65,6 +65,7 @@ fn progress(
     match status.last_sync_at {
         Some(_) if is_settled => Progress::Synced,
         Some(_) => Progress::SyncedWithStarting,
+        None if status.cannot_sync => Progress::Unreached,
         None if status.reach == Reach::Reached => Progress::Syncing,
         // On a slow link, gossip arrives seconds before a connection is ready.
         None if status.reach == Reach::Untried && state.is_up() => Progress::Syncing,

@@ -237,7 +237,7 @@ async fn serve(
         });
         https
     });
-    let (reload, certificates): (Vec<_>, _) =
+    let (mut reload, certificates): (Vec<_>, _) =
         certificates.into_iter().map(|view| (view.reload, view.life)).unzip();
     let transport = match (sockets, join) {
         (Some(sockets), _) => member_transport(sockets, config, &me, &clock, &metrics)?,
@@ -262,7 +262,9 @@ async fn serve(
     let mut node = Node::start(parts, tasks);
     let Node { ops, tasks, .. } = &mut node;
     tasks.start("the HTTP server", |stop| http::serve(listener, socket, ops.clone(), https, stop));
-    tasks.start("the systemd notifier", |stop| process::report_status(ops.clone(), stop));
+    let reloaded = Arc::default();
+    reload.push(Arc::clone(&reloaded));
+    tasks.start("the systemd notifier", |stop| process::report_status(ops.clone(), reloaded, stop));
     let addresses = process::listening(config, &me, http_address, bound);
     tasks.start("the ready line", |stop| {
         process::announce(addresses, ops.clone(), has_announced.clone(), stop)

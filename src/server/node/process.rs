@@ -124,10 +124,7 @@ impl Signals {
                     tracing::info!(
                         "SIGHUP: reloading certificates; other settings need a restart"
                     );
-                    for certificate in reload {
-                        certificate.notify_one();
-                    }
-                    notify_reloaded();
+                    reload.iter().for_each(|part| part.notify_one());
                 }
             }
         }
@@ -148,20 +145,25 @@ fn notify_reloaded() {
     notify_systemd(&[NotifyState::Ready]);
 }
 
-/// Sends status updates and watchdog pings to systemd until `stop`. Readiness is reported
-/// immediately so that a long initial sync doesn't hit the start timeout.
-pub(super) async fn report_status(ops: Arc<Ops>, stop: CancellationToken) {
+/// Sends status updates and watchdog pings to systemd until `stop`.
+///
+/// Units that start after this one expect it to serve, so readiness follows the catch-up, which always
+/// ends. It does not wait for the initial sync, which may never end and would block the boot.
+pub(super) async fn report_status(ops: Arc<Ops>, reload: Arc<Notify>, stop: CancellationToken) {
     let Handles { syncing, catching_up, waits_for, .. } = ops.handles();
     let (mut syncing, mut catching_up) = (syncing.clone(), catching_up.clone());
     let mut waits_for = waits_for.clone();
-    notify_systemd(&[NotifyState::Ready]);
+    let mut is_ready = false;
     // Ping at half the timeout, as `sd_watchdog_enabled(3)` recommends.
     let alive = watchdog_enabled().map(|within| within / 2);
     loop {
+        let is_catching_up = *catching_up.borrow_and_update();
+        if !is_ready && !is_catching_up {
+            is_ready = true;
+            notify_systemd(&[NotifyState::Ready]);
+        }
         let words = match (*syncing.borrow_and_update(), waits_for.borrow_and_update().as_str()) {
-            _ if *catching_up.borrow_and_update() => {
-                "catching up with the other members".to_owned()
-            }
+            _ if is_catching_up => "catching up with the other members".to_owned(),
             (false, _) => "serving".to_owned(),
             (true, "") => "waiting for the initial sync".to_owned(),
             (true, why) => format!("waiting for the initial sync: {why}"),
@@ -170,6 +172,7 @@ pub(super) async fn report_status(ops: Arc<Ops>, stop: CancellationToken) {
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
+            () = reload.notified(), if is_ready => notify_reloaded(),
             // These channels are closed on a standalone node.
             Ok(()) = syncing.changed() => {}
             Ok(()) = catching_up.changed() => {}

@@ -5,7 +5,9 @@ use std::time::Duration;
 use rand::RngExt as _;
 use tokio::time::Instant;
 
+use super::faults::Fault;
 use super::{Run, SECOND, STEP};
+use crate::plan::HOUR_US;
 use crate::topology::{Location, Rate};
 use crate::world::in_virtual_time;
 
@@ -23,7 +25,7 @@ fn with_cluster(test: impl AsyncFnOnce(&mut Run)) {
 }
 
 impl Run {
-    async fn stop(&mut self, slot: usize) {
+    pub(super) async fn stop(&mut self, slot: usize) {
         self.world.nodes[slot].up.take().expect("it is up").stop().await;
         self.world.take_down(slot);
     }
@@ -94,6 +96,19 @@ fn a_restarted_member_without_a_network_serves_its_copy_after_three_seconds() {
         run.start_now(0);
         assert_eq!(run.first_answer(0).await, ("old".to_owned(), 3));
     });
+}
+
+#[test]
+fn a_restarted_member_that_cannot_sync_serves_its_copy_after_three_seconds() {
+    for fault in [Fault::LowDisk, Fault::WrongClock { by_us: HOUR_US }] {
+        with_cluster(async |run| {
+            run.stop(0).await;
+            run.demand(2, "PUT", KEY, "new").await;
+            run.inject(0, fault);
+            run.start_now(0);
+            assert_eq!(run.first_answer(0).await, ("old".to_owned(), 3), "{fault:?}");
+        });
+    }
 }
 
 #[test]
