@@ -1,13 +1,17 @@
 """The sample Caddy configuration, in front of three nodes that use HTTPS and tokens."""
 
 import json
+import random
 import re
 import ssl
 import subprocess
+import time
+from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from http.client import HTTPSConnection
 from pathlib import Path
+from threading import Event
 
 import pytest
 from rig import PATIENCE, Cluster, eventually, free_port
@@ -31,9 +35,8 @@ class Caddy:
         server = f"{self.url} {{\nbind 127.0.0.1\ntls public/proxy.pem public/proxy-key.pem"
         text = SAMPLE.replace("kvs.example.org {", server).replace("/etc/caddy/kvs-ca.pem", ca)
         text = re.sub(r"10\.0\.0\.(\d):8080", lambda n: cluster.nodes[int(n[1]) - 1].address, text)
-        # On a busy machine, Caddy must not take a slow node for dead, or notice a dead node late.
+        # On a busy machine, Caddy must not take a slow node for dead.
         text = re.sub(r"health_timeout \S+", f"health_timeout {PATIENCE}s", text)
-        text = re.sub(r"health_interval \S+", "health_interval 500ms", text)
         text = re.sub(r"lb_try_duration \S+", f"lb_try_duration {retry_for}s", text)
         (home / "Caddyfile").write_text("{\nadmin off\nauto_https off\n}\n" + text)
         homes = dict.fromkeys(["HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"], str(home))
@@ -124,8 +127,39 @@ def test_a_site_syncs(caddy):
 
 
 def test_retries_last_until_the_next_health_check():
-    seconds = lambda setting: int(re.search(rf"{setting} (\d+)s", SAMPLE)[1])
-    assert seconds("lb_try_duration") > seconds("health_interval")
+    def millis(setting):
+        number, unit = re.search(rf"\t{setting} (\d+)(m?s)", SAMPLE).groups()
+        return int(number) * {"ms": 1, "s": 1000}[unit]
+
+    assert millis("lb_try_duration") > millis("health_interval")
+
+
+@pytest.mark.long
+def test_restarts_with_a_member_down_give_no_client_a_503(caddy):
+    """This depends on how soon Caddy checks the node, so it needs a machine that is not overloaded."""
+    first, second, last = caddy.cluster.nodes
+    assert caddy.put("/kv/doc", "1") == 201
+    second.reads("doc", "1")
+    last.kill()
+    statuses, is_done = Counter(), Event()
+
+    def read():
+        while not is_done.wait(0.01):
+            statuses[caddy.request("GET", "/kv/doc").status] += 1
+
+    with ThreadPoolExecutor(1) as pool:
+        reader = pool.submit(read)
+        try:
+            for _ in range(15):
+                first.stop()
+                eventually(f"{first.name} is ready", first.start().is_ready)
+                # Leave Caddy the time to return to this node, at another point of its interval.
+                time.sleep(random.uniform(2, 4))
+        finally:
+            is_done.set()
+    reader.result()
+    print(statuses)
+    assert set(statuses) == {200}
 
 
 @pytest.mark.parametrize("cluster", [{"quorum.timeout": "5s"}], indirect=True, ids=["impatient"])
