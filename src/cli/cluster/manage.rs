@@ -350,9 +350,11 @@ pub(crate) async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
     let Sessions { peers } = client.parse(&body)?;
     if out.is_json() {
         out.json(&body)?;
-    } else if peers.is_empty() {
-        note("there are no alive peers to sync with");
-    } else {
+    }
+    if peers.is_empty() {
+        return check_is_only_member(client, out).await;
+    }
+    if !out.is_json() {
         // The sync has already happened, so fall back to IDs if the names cannot be fetched.
         let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
         let (members, site) = cluster.map(|it| (it.members, it.site)).unwrap_or_default();
@@ -374,6 +376,29 @@ pub(crate) async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
             message: format!("{failed} of {} sessions failed; see the RESULT column", peers.len()),
         }),
     }
+}
+
+/// A sync without a single peer leaves the node's writes where they are, so a script must not take it
+/// for a success.
+async fn check_is_only_member(client: &Client, out: &Output<'_>) -> Result {
+    let cluster: Cluster = client.parse(&client.get_from_this_node("/cluster").await?)?;
+    let own = &cluster.node.member.name;
+    let others = cluster.members.iter().filter(|member| member.name != *own);
+    let others: Vec<_> = others.map(|it| format!("{} is {}", it.name, state_name(it))).collect();
+    if others.is_empty() {
+        if !out.is_json() {
+            note("there are no other members to sync with");
+        }
+        return Ok(());
+    }
+    Err(CliError::Failed {
+        code: "sessions_failed",
+        message: format!(
+            "{own} reached none of the other members ({}), so its latest writes may be on no other \
+             node; start or reconnect a member, and try again",
+            others.join(", ")
+        ),
+    })
 }
 
 fn session_row(

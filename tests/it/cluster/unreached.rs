@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::support::client::text;
-use crate::support::command::kvs;
+use crate::support::command::{kvs, on};
 use crate::support::relay::{Relay, free_port};
 use crate::support::{Node, SOON, Testbed, cluster::converged, ensure, eventually};
 
@@ -185,4 +185,13 @@ async fn a_node_that_is_cut_off_does_not_look_healthy() {
         assert!(shown.contains(words), "{shown}");
     }
     assert_eq!(node.client.metric("kvs_members", &[("state", "down")]).await, 1);
+    for format in ["text", "json"] {
+        on(&node, &["-o", format, "sync"]).failed(1, &["reached none of the other members"]);
+    }
+    on(&node, &["leave", "n1", "--force"]).expect(0);
+    eventually(SOON, "a cluster of one has nothing to sync", async || {
+        let ended = on(&node, &["sync"]);
+        ensure(ended.code == 0, || ended.err)
+    })
+    .await;
 }
