@@ -472,8 +472,8 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Import(command) => {
             block_on(import::import(&open()?, &command, &Clock::system(), out))
         }
-        Command::Export(export::Export { under, from }) => match from {
-            Some(dir) => export::export_dir(&dir, &under.prefix, Clock::system().now(), out),
+        Command::Export(export::Export { under, from, votes }) => match from {
+            Some(dir) => export::export_dir(&dir, &under.prefix, votes, Clock::system().now(), out),
             None => block_on(listing::export(&open()?, &under.prefix, out)),
         },
         Command::Cluster(command) => match command {

@@ -128,7 +128,7 @@ pub use types::{
 use votes::VoteState;
 pub use votes::{
     Answer, Decision, NewRecords, ReplicaPage, Selection, StrongAttempt, StrongBatch,
-    StrongRefusal, StrongRequest, Task, Verdict, Votes,
+    StrongRefusal, StrongRequest, Task, Verdict, Votes, visit_votes,
 };
 use write::job::Job;
 pub use write::shedding::OverloadDetector;

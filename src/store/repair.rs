@@ -442,6 +442,7 @@ impl<'a> NewDatabase<'a> {
         self.entry::<Vec<KnownMember>>(source, last, meta::MEMBERS)?;
         self.entry::<SystemSet>(source, last, meta::SYSTEM)?;
         self.entry::<NodeMode>(source, last, meta::MODE)?;
+        self.entry::<(u64, String)>(source, last, meta::COPIED_VOTER)?;
         // A site may be cut off for weeks, so it goes on serving what it has.
         if self.entry::<meta::Grant>(source, last, meta::GRANT)?.is_some() {
             self.entry::<()>(source, last, meta::FILLED)?;

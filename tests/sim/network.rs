@@ -70,10 +70,19 @@ struct Process {
     ended: CancellationToken,
 }
 
+/// When a process learnt that a member had rejected it as a duplicate.
+#[derive(Clone, Copy, Debug)]
+pub struct Rejection {
+    pub by: usize,
+    pub at: Instant,
+}
+
 /// A node's place in the network, which outlives its processes.
 #[derive(Default)]
 struct Host {
     process: Option<Process>,
+    /// That of the latest process.
+    rejection: Option<Rejection>,
     is_paused: bool,
     /// Whether only its gossip gets through.
     is_blocked: bool,
@@ -186,11 +195,16 @@ impl Network {
         let process =
             Process { slot, member: member.clone(), datagrams, accepted, gate: None, ended };
         self.state().hosts[slot].process = Some(process.clone());
+        self.state().hosts[slot].rejection = None;
         Sockets {
             gossip: Box::new(Socket { network: self.clone(), slot, inbox }),
             dialer: Arc::new(SimDialer { network: self.clone(), process }),
             incoming,
         }
+    }
+
+    pub fn rejection(&self, slot: usize) -> Option<Rejection> {
+        self.state().hosts[slot].rejection
     }
 
     /// Lets sites connect to a process.

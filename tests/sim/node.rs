@@ -26,7 +26,6 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -77,7 +76,6 @@ pub struct Up {
     pub store: Store,
     pub quorum: Quorum,
     pub identity: Identity,
-    pub launched_at: Instant,
     /// The serving members that this node saw when its initial sync ended. Consumed by the auditor.
     pub full: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
     /// Snapshots of the serving nodes from when this node began its initial sync.
@@ -258,7 +256,6 @@ impl Node {
         }
         Some(Up {
             _on_kill: killed.clone().drop_guard(),
-            launched_at: Instant::now(),
             store,
             quorum,
             identity,

@@ -43,6 +43,13 @@ groups:
           summary: "{{ $labels.instance }} has found that the voters lack acknowledged writes"
           description: "Some strong keys fail. A voter's disk was probably set back. See \"Votes were lost\" in deploy/docs/RUNBOOKS.md."
 
+      - alert: KvsVoterCopied
+        expr: kvs_quorum_voter_copied > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has met a copy of a voter"
+          description: "Strong keys may have diverged. See \"A voter was copied\" in deploy/docs/RUNBOOKS.md."
+
       - alert: KvsVoterMissing
         expr: kvs_quorum_voters_voting < kvs_quorum_voters and 2 * kvs_quorum_voters_voting > kvs_quorum_voters
         for: 10m

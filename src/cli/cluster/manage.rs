@@ -78,7 +78,8 @@ pub(crate) async fn status(client: &Client, out: &mut Output<'_>) -> Result {
                 line = line.replace(&format!("at {word}"), word).replace(word, &relative);
             }
         }
-        out.red_if(["down", "not ready", "no sync with", "backup"].contains(label), &line)
+        let problems = ["down", "not ready", "no sync with", "copied voter", "backup"];
+        out.red_if(problems.contains(label), &line)
     })?;
     if cluster.site.is_some() {
         return Ok(());
@@ -246,6 +247,7 @@ pub(super) fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         lines.push(("seeds", text));
     }
     lines.extend(node.damage.clone().map(|text| ("damage", text)));
+    lines.extend(node.divergence.clone().map(|text| ("copied voter", text)));
     lines.extend(node.backup_overdue.as_ref().map(|why| ("backup", format!("overdue: {why}"))));
     lines.push(("gossip key", node.gossip_key.clone()));
     lines.extend(node.open.clone().map(|warning| ("tokens", warning)));

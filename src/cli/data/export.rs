@@ -19,7 +19,7 @@ use kvs_server::envelope::{self, ContentForm};
 use kvs_store::backup::Backup;
 use kvs_store::engine::Engine;
 use kvs_store::rocks::{DATABASE_DIR, Rocks};
-use kvs_store::{StorageError, visit_values};
+use kvs_store::{Damage, StorageError, visit_values, visit_votes};
 
 /// Problems beyond this number are counted but not listed.
 const PROBLEM_LINES_MAX: usize = 20;
@@ -42,6 +42,10 @@ pub(crate) struct Export {
     /// Read from this backup, or from a stopped node's data directory, instead of a running node
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
+    /// Export the strong values in that node's votes instead of its replica. The two differ after a
+    /// voter was copied
+    #[arg(long, requires = "from")]
+    pub votes: bool,
 }
 
 /// Returns what is left of the database, and the directory that it needs.
@@ -57,6 +61,7 @@ fn salvage(dir: &Path) -> Result<(Box<dyn Engine>, TempDir)> {
 pub(crate) fn export_dir(
     dir: &Path,
     prefix: &Prefix,
+    votes: bool,
     now: Timestamp,
     out: &mut Output<'_>,
 ) -> Result {
@@ -65,14 +70,19 @@ pub(crate) fn export_dir(
     let mut items = 0;
     let mut export = |engine: &dyn Engine, is_wanted: &mut dyn FnMut(&Key) -> bool| {
         let mut printed = Ok(());
-        let read = visit_values(engine, prefix, now, &mut |key, entry| {
+        let mut visit = |key, entry| {
             if is_wanted(&key) {
                 printed = print(&envelope::of_line(&key, &entry, ContentForm::Exact), out);
                 items += 1;
                 counter.set(items);
             }
             printed.as_ref().map_err(|error| StorageError::Engine(error.to_string())).copied()
-        });
+        };
+        let read = if votes {
+            visit_votes(engine, prefix, now, &mut visit).map(|()| Damage::default())
+        } else {
+            visit_values(engine, prefix, now, &mut visit)
+        };
         printed.map(|()| read)
     };
     let mut read = match verify::open(dir, "export") {

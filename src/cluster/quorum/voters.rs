@@ -13,8 +13,8 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::messages::{Rpc, RpcReply};
 use super::{FETCH_WAIT, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
-use kvs_core::model::NodeId;
 use kvs_core::model::status::{NamedVoter, QuorumStatus, VoterState};
+use kvs_core::model::{Member, NodeId};
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, VoterStatus, majority_of,
 };
@@ -121,6 +121,25 @@ impl Quorum {
             .quorum_voters_voting
             .set(gauge(all.iter().filter(votes).filter(|it| !self.0.is_unfit(it.id)).count()));
         metrics.quorum_registers_lost.set(gauge(store.votes().lost_registers()));
+        metrics.quorum_voter_copied.set(store.votes().copied_voter().is_some().into());
+    }
+
+    /// Reports that strong keys may have diverged, if a process that this node has rejected as a
+    /// duplicate has the id of a voter.
+    pub(crate) async fn note_duplicate(&self, duplicate: &Member) {
+        let votes = self.0.store.votes();
+        if votes.view().config.names(duplicate.id) {
+            tracing::error!("{}", explain_divergence(&duplicate.name));
+            if let Err(error) = votes.note_copied_voter(duplicate.name.clone()).await {
+                tracing::warn!(%error, "this report will not outlast a restart");
+            }
+        }
+    }
+
+    /// Says why strong keys may have diverged, if this node knows of a reason.
+    #[must_use]
+    pub fn divergence(&self) -> Option<String> {
+        self.0.store.votes().copied_voter().map(|name| explain_divergence(&name))
     }
 
     /// Makes the named nodes the voters, and returns once all of them vote. The names must pass
@@ -231,6 +250,13 @@ impl Quorum {
         }
         Err(QuorumError::OutcomeUnknown)
     }
+}
+
+fn explain_divergence(voter: &str) -> String {
+    format!(
+        "strong keys may have diverged, because two processes have run as the voter {voter}; see \
+         \"A voter was copied\" in deploy/docs/RUNBOOKS.md"
+    )
 }
 
 fn overtaken() -> QuorumError {
@@ -449,6 +475,9 @@ impl QuorumShared {
                 tracing::debug!(%error, "cannot found the quorum; trying again");
                 sleep(RETRY_DELAY).await;
             }
+        }
+        if let Some(name) = self.store.votes().copied_voter() {
+            tracing::error!("{}", explain_divergence(&name));
         }
         let mut may_regain_at = self.clock.instant();
         loop {

@@ -2,13 +2,13 @@
 //!
 //! A process that runs on a copy of a voter's data directory has the voter's id, and would vote
 //! without knowing what the voter has promised. So if two processes have the same name, the process
-//! that is already connected keeps the name for as long as it answers.
+//! that is already connected keeps the name for as long as it answers. The other one stops as soon
+//! as it learns of its rejection.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::connection::PeerConnection;
 use super::shared::Shared;
@@ -18,8 +18,6 @@ use kvs_core::model::{Member, NodeId, Timestamp};
 
 /// How many processes are remembered.
 const PROCESSES_MAX: usize = 1024;
-/// How long a rejected process may keep running. A voter and its copy can both vote in the meantime.
-const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// The processes that this one has been connected to, by their ids and starts, in that order.
 #[derive(Default)]
@@ -77,38 +75,24 @@ pub(super) async fn outlasts(shared: &Shared, old: &Arc<PeerConnection>, new: &d
             return true;
         }
         if old.link.received() != received {
-            send_away(shared, new, old.peer());
+            send_away(shared, new, old.peer()).await;
             return false;
         }
         sleep(SHORT_PAUSE).await;
     }
 }
 
-/// Tells the `second` process with a name to exit.
-pub(super) fn send_away(shared: &Shared, second: &dyn Link, first: &Member) {
-    let Member { name, gossip, .. } = second.peer();
+/// Tells the `second` process with a name to exit. The returned future reports the harm that it may
+/// have done.
+pub(super) fn send_away(
+    shared: &Shared,
+    second: &dyn Link,
+    first: &Member,
+) -> impl Future<Output = ()> + use<> {
+    let (quorum, duplicate) = (shared.quorum.clone(), second.peer().clone());
+    let Member { name, gossip, .. } = &duplicate;
     tracing::warn!("refusing a second {name} at {gossip}: {name} is running at {}", first.gossip);
     shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
     second.close(Closed::Duplicate);
-}
-
-/// The member `judge` has rejected this process, because it is connected to another one with the same
-/// name. Has this process exit, unless `judge` accepts it within the grace period.
-pub(super) async fn obey(shared: &Shared, judge: &Member) {
-    // The judge may have met a duplicate first. Another member then rejects the duplicate, which gets no
-    // grace period if it has just started.
-    let is_established = shared.clock.instant() - shared.started_at >= GRACE_PERIOD;
-    if is_established && shared.connections().iter().next().is_some() {
-        let (peer, name) = (&judge.name, &shared.me.name);
-        tracing::warn!("{peer} is connected to another {name}; this one will exit if that lasts");
-        let accepted = async {
-            while !shared.connections().live().any(|it| it.peer().name == judge.name) {
-                sleep(SHORT_PAUSE).await;
-            }
-        };
-        if timeout(GRACE_PERIOD, accepted).await.is_ok() {
-            return;
-        }
-    }
-    shared.is_duplicate.cancel();
+    async move { quorum.note_duplicate(&duplicate).await }
 }

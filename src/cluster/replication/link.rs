@@ -11,7 +11,7 @@ use super::connection::PeerConnection;
 use super::pacer::Liveness;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
-use super::{duplicates, log_panic, push, schedule, session, system};
+use super::{log_panic, push, schedule, session, system};
 use crate::peer::{Closed, PeerError, Stream, StreamKind};
 use crate::quorum::QuorumLink;
 use kvs_core::proto::reconcile::SessionError;
@@ -20,7 +20,9 @@ use kvs_core::proto::wire::Response;
 /// Uses the connection until it ends.
 pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
     if run_tasks(&shared, &connection).await == Closed::Duplicate {
-        duplicates::obey(&shared, connection.peer()).await;
+        shared.is_duplicate.cancel();
+        let (peer, name) = (&connection.peer().name, &shared.me.name);
+        tracing::warn!("{peer} is connected to another {name}, so this one stops at once");
     }
 }
 

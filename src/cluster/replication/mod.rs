@@ -118,7 +118,8 @@ pub struct Replication {
     pub syncing_members: watch::Receiver<BTreeSet<NodeId>>,
     /// Publishes what is blocking the initial sync, or an empty string.
     pub waits_for: watch::Sender<String>,
-    /// Cancelled when a peer has another process with this node's name. This node must then stop.
+    /// Cancelled when a peer has another process with this node's name. This node must then stop at
+    /// once.
     pub is_duplicate: CancellationToken,
 }
 
@@ -126,7 +127,6 @@ impl Replication {
     fn shared(&self) -> Shared {
         Shared {
             me: self.me.clone(),
-            started_at: self.clock.instant(),
             store: self.store.clone(),
             quorum: self.quorum.clone(),
             settings: self.settings.clone(),
@@ -298,7 +298,7 @@ impl Peers {
         }
         if let Some(old) = duplicates::namesake(shared, link.peer()) {
             if self.met.is_original(&*link, &old) {
-                duplicates::send_away(shared, &*old.link, link.peer());
+                self.tasks.spawn(duplicates::send_away(shared, &*old.link, link.peer()));
             } else if !duplicates::is_gone(&old, &*link) {
                 let shared = shared.clone();
                 self.contenders.spawn(async move {

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::connection::PeerConnection;
@@ -34,7 +33,6 @@ pub(super) const RUNS_HELD_MAX: usize = 2 * RUNS_STORED_MAX;
 /// What every replication task needs.
 pub(super) struct Shared {
     pub(super) me: Member,
-    pub(super) started_at: Instant,
     pub(super) store: Store,
     pub(super) quorum: Quorum,
     pub(super) settings: config::SyncConfig,

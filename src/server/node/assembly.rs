@@ -113,7 +113,8 @@ pub struct Node {
     pub quorum: Quorum,
     /// The running parts. A caller can add its own.
     pub tasks: Tasks,
-    departure: mpsc::Receiver<Result<(), NodeError>>,
+    store: Store,
+    has_departed: CancellationToken,
     repaired: BoxFuture<'static, ()>,
     stop_waiting: CancellationToken,
 }
@@ -136,7 +137,7 @@ impl Node {
         start_maintenance(&config, &store, &mut tasks);
         let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
         let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
-        let (depart, departure) = mpsc::channel(1);
+        let has_departed = CancellationToken::new();
         let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
         let is_member = matches!(transport, Transport::Member(_));
         let syncing = watch::Sender::new(is_member && has_sources && !store.sessions().is_filled());
@@ -159,7 +160,8 @@ impl Node {
             Transport::Member(transport) => {
                 let (authorities, endpoint) =
                     (transport.authorities.clone(), transport.endpoint.clone());
-                let channels = MemberChannels { members, syncing, requests, depart };
+                let has_departed = has_departed.clone();
+                let channels = MemberChannels { members, syncing, requests, has_departed };
                 start_member(&mut state, &store, &quorum, *transport, channels, &mut tasks);
                 if !was_serving && let Some(wait) = catch_up::begin(&mut state) {
                     tasks.start("the wait to catch up", |stop| async move {
@@ -197,7 +199,8 @@ impl Node {
             });
         }
         tasks.start(SITE_REQUESTS, |stop| http::serve_sites(forwarded, ops.clone(), stop));
-        Self { ops, quorum, tasks, departure, repaired: store.repaired().boxed(), stop_waiting }
+        let repaired = store.repaired().boxed();
+        Self { ops, quorum, tasks, store, has_departed, repaired, stop_waiting }
     }
 
     /// Waits until the node cannot go on. The caller must then [shut it down](Self::shut_down).
@@ -206,28 +209,32 @@ impl Node {
     /// # Errors
     /// Fails if it is a duplicate, or if one of its parts has exited.
     pub async fn ended(&mut self) -> Result<Ending, NodeError> {
-        tokio::select! {
+        let ending = tokio::select! {
             biased;
-            Some(departure) = self.departure.recv() => departure.map(|()| Ending::Left),
+            () = self.has_departed.cancelled() => Ok(Ending::Left),
             () = &mut self.repaired => Ok(Ending::Repaired),
             name = self.tasks.first_ended() => Err(NodeError::Ended(name)),
+        };
+        if self.tasks.is_duplicate.is_cancelled() {
+            return Err(NodeError::Duplicate(self.ops.handles().me.name.clone()));
         }
+        ending
     }
 
     /// Stops the parts in reverse start order, so that requests can drain while what they need is
     /// still running.
     pub async fn shut_down(self) {
-        let Self { ops, tasks: Tasks(mut tasks), stop_waiting, .. } = self;
+        let Self { ops, tasks: Tasks { mut parts, is_duplicate }, store, stop_waiting, .. } = self;
         // Blocking requests end first, because a site only leaves once it has all its responses.
         stop_waiting.cancel();
         if let Some(hub) = &ops.handles().hub {
-            hub.clone().hand_over().await;
+            is_duplicate.run_until_cancelled(hub.clone().hand_over()).await;
         }
-        let first = tasks
+        let first = parts
             .iter()
             .filter(|part| [GOSSIP, MEMBER_REQUESTS, SITE_REQUESTS].contains(&part.name));
         first.for_each(|part| part.stop.cancel());
-        while let Some(part) = tasks.pop() {
+        while let Some(part) = parts.pop() {
             part.stop.cancel();
             if part.task.is_finished() {
                 // `ended` may have awaited this task already, and awaiting it twice would panic.
@@ -239,12 +246,22 @@ impl Node {
                 tracing::error!(%error, "{} panicked; this is a bug, please report it", part.name);
             }
         }
+        if is_duplicate.is_cancelled()
+            && let Err(error) = store.give_up_identity().await
+        {
+            tracing::error!(%error, "cannot mark this data directory as a copy; do not start it again");
+        }
     }
 }
 
 /// The running parts of a node, in the order in which they were started.
 #[derive(Default)]
-pub struct Tasks(Vec<RunningPart>);
+pub struct Tasks {
+    parts: Vec<RunningPart>,
+    /// Ends every part at once, as a crash would. In an orderly shutdown, a duplicate would go on voting
+    /// and proposing while its requests drain.
+    is_duplicate: CancellationToken,
+}
 
 struct RunningPart {
     name: &'static str,
@@ -260,13 +277,20 @@ impl Tasks {
         run: impl FnOnce(CancellationToken) -> F,
     ) {
         let stop = CancellationToken::new();
-        let task = AbortOnDropHandle::new(tokio::spawn(run(stop.clone())));
-        self.0.push(RunningPart { name, task, stop });
+        let (part, is_duplicate) = (run(stop.clone()), self.is_duplicate.clone());
+        let task = tokio::spawn(async move {
+            tokio::select! {
+                biased;
+                () = is_duplicate.cancelled() => {}
+                () = part => {}
+            }
+        });
+        self.parts.push(RunningPart { name, task: AbortOnDropHandle::new(task), stop });
     }
 
     /// Waits until one of the parts ends, and returns its name.
     async fn first_ended(&mut self) -> &'static str {
-        let tasks = self.0.iter_mut().map(|RunningPart { name, task, .. }| task.map(|_| *name));
+        let tasks = self.parts.iter_mut().map(|RunningPart { name, task, .. }| task.map(|_| *name));
         futures_util::future::select_all(tasks).await.0
     }
 }
@@ -291,7 +315,7 @@ struct MemberChannels {
     members: watch::Sender<Vec<(Member, MemberState)>>,
     syncing: watch::Sender<bool>,
     requests: mpsc::Receiver<SyncRequest>,
-    depart: mpsc::Sender<Result<(), NodeError>>,
+    has_departed: CancellationToken,
 }
 
 /// Starts gossip and replication, and subscribes `state` to their outputs.
@@ -300,7 +324,7 @@ fn start_member(
     store: &Store,
     quorum: &Quorum,
     transport: MemberTransport,
-    MemberChannels { members, syncing, requests, depart }: MemberChannels,
+    MemberChannels { members, syncing, requests, has_departed }: MemberChannels,
     tasks: &mut Tasks,
 ) {
     let MemberTransport { secret, secret_file, connected, .. } = transport;
@@ -347,12 +371,8 @@ fn start_member(
         syncing,
         syncing_members: gossip.syncing_members.subscribe(),
         waits_for: watch::Sender::default(),
-        is_duplicate: CancellationToken::new(),
+        is_duplicate: tasks.is_duplicate.clone(),
     };
-    tasks.start("the watch for duplicates", |stop| {
-        let found = replication.is_duplicate.clone();
-        tasks::yield_name(store.clone(), me.name.clone(), found, depart.clone(), stop)
-    });
 
     let (leave, leave_requests) = mpsc::channel(1);
     state.cluster_id = Some(secret.cluster_id());
@@ -383,7 +403,7 @@ fn start_member(
     });
     tasks.start("the member table", |stop| members::persist(store.clone(), known, stop));
     tasks.start("the leave handler", |stop| {
-        tasks::serve_leave(state, store.clone(), quorum.clone(), leave_requests, depart, stop)
+        tasks::serve_leave(state, store.clone(), quorum.clone(), leave_requests, has_departed, stop)
     });
     tasks.start("the membership log", |stop| members::log_changes(state, store.clone(), stop));
 }

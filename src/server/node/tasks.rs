@@ -1,5 +1,4 @@
-//! Small background tasks: revocation cleanup, and stopping a node that leaves the cluster or is a
-//! duplicate.
+//! Small background tasks: revocation cleanup, and stopping a node that leaves the cluster.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +6,6 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use super::NodeError;
 use crate::ops::{Handles, LeaveRequest};
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::replication::{LeaveError, SyncRequest, leave};
@@ -42,30 +40,13 @@ pub(super) async fn sync_without_peers(mut requests: mpsc::Receiver<SyncRequest>
     }
 }
 
-/// Stops the node once it is `found` to be a duplicate.
-pub(super) async fn yield_name(
-    store: Store,
-    name: String,
-    found: CancellationToken,
-    depart: mpsc::Sender<Result<(), NodeError>>,
-    stop: CancellationToken,
-) {
-    if stop.run_until_cancelled(found.cancelled()).await.is_some() {
-        if let Err(error) = store.give_up_identity().await {
-            tracing::error!(%error, "cannot mark this data directory as a copy; do not start it again");
-        }
-        let _ = depart.try_send(Err(NodeError::Duplicate(name)));
-    }
-    stop.cancelled().await;
-}
-
 /// Handles leave requests one at a time until `stop`. Stops the node when one succeeds.
 pub(super) fn serve_leave(
     node: &Handles,
     store: Store,
     quorum: Quorum,
     mut requests: mpsc::Receiver<LeaveRequest>,
-    depart: mpsc::Sender<Result<(), NodeError>>,
+    has_departed: CancellationToken,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> + use<> {
     let sync = node.sync.clone();
@@ -87,7 +68,7 @@ pub(super) fn serve_leave(
             if has_left {
                 tracing::info!("this node has left the cluster");
                 let _ = retire.send(store.identity().node).await;
-                let _ = depart.try_send(Ok(()));
+                has_departed.cancel();
             }
         }
         stop.cancelled().await;

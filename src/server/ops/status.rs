@@ -358,6 +358,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
         clock_error,
         high_ahead_ms: high_ahead.and_then(|ahead| u64::try_from(ahead.as_millis()).ok()),
         damage: node.store.disk().postpones_repair().then(|| UNREPAIRED.to_owned()),
+        divergence: node.quorum.divergence(),
         backup_overdue: stalled.or(node.backups.borrow().overdue.clone()),
         seeds,
         gossip_key: gossip_key.borrow().clone(),

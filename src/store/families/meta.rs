@@ -42,6 +42,9 @@ pub(crate) const UNCHECKED_SINCE: &str = "unchecked_since";
 pub(crate) const MACHINE_AHEAD: &str = "machine_ahead";
 /// On a site, `true` if its machine's clock agreed with its last hub's.
 pub(crate) const MACHINE_WAS_RIGHT: &str = "machine_was_right";
+/// The seed of the quorum's generation in which this member has met a copy of a voter, and the
+/// voter's name. Releases before 0.5.0 ignore it.
+pub(crate) const COPIED_VOTER: &str = "copied_voter";
 pub(crate) const SYSTEM: &str = "system";
 pub(crate) const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -189,6 +192,7 @@ pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     check.meta::<()>(MUST_SYNC);
     check.meta::<Vec<NodeId>>(FORMER_IDS);
     check.meta::<NodeMode>(MODE);
+    check.meta::<(u64, String)>(COPIED_VOTER);
     check.meta::<Grant>(GRANT);
     check.meta::<Option<Timestamp>>(DATA_LOST);
     check.meta::<Timestamp>(UNCHECKED_SINCE);

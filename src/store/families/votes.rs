@@ -107,6 +107,16 @@ pub(crate) fn read_votes(engine: &dyn Engine) -> Result<BTreeMap<Register, Vote>
     Ok(votes)
 }
 
+/// Visits the name and value of every row that this node has accepted, register by register.
+pub(crate) fn visit_rows(
+    engine: &dyn Engine,
+    mut visit: impl FnMut(&str, &[u8]) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    visit_entries(engine, ROWS, |rest, value| {
+        visit(rest.split_once('/').unwrap_or_default().1, value)
+    })
+}
+
 /// Returns the changes that drop all votes.
 pub(crate) fn forget(engine: &dyn Engine) -> Result<MetaChanges, StorageError> {
     let mut changes = MetaChanges::new();

@@ -18,9 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::engine::Engine;
-use super::families::Pending;
 use super::families::records::has_value;
 use super::families::votes::{QuorumView, read_votes};
+use super::families::{Pending, meta};
 use super::{StorageError, Store};
 pub use attempt::NewRecords;
 pub use index::ReplicaPage;
@@ -30,6 +30,7 @@ use kvs_core::model::{Header, Key, NodeId};
 use kvs_core::proto::quorum::{ConfigId, Register, Vote};
 pub use propose::{Decision, StrongAttempt};
 pub use request::{Answer, Selection, StrongBatch, StrongRefusal, StrongRequest, Task, Verdict};
+pub use state::visit_votes;
 
 /// The quorum's view of the store: the configuration, this node's votes and its replica of the
 /// strong keys.
@@ -103,6 +104,8 @@ pub(super) struct VoteState {
     keys: StrongKeys,
     /// See [`Votes::note_foreign`].
     foreign: OnceLock<String>,
+    /// See [`meta::COPIED_VOTER`].
+    copied_voter: Mutex<Option<(u64, String)>>,
 }
 
 impl VoteState {
@@ -114,6 +117,7 @@ impl VoteState {
             view_changed: Notify::new(),
             keys,
             foreign: OnceLock::new(),
+            copied_voter: meta::get(engine, meta::COPIED_VOTER)?.into(),
         })
     }
 

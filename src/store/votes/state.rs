@@ -16,9 +16,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::request::{Selection, Verdict};
-use crate::families::votes::Rows;
-use crate::{Shared, StorageError, checked_key};
-use kvs_core::model::{Content, Key, NodeId, Record, Timestamp, Version};
+use crate::engine::Engine;
+use crate::families::votes::{Rows, visit_rows};
+use crate::{Entry, Shared, StorageError, checked_key};
+use kvs_core::model::{Content, Key, NodeId, Prefix, Record, Timestamp, Version};
 use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, VoterConfig};
 use kvs_core::proto::wire::{self, record_bytes};
 
@@ -100,6 +101,27 @@ pub(super) fn size(key: &Key, record: &Record) -> u64 {
             record_bytes(key.as_bytes().len(), record.body.len() as u64) as u64
         }
     }
+}
+
+/// Visits the values under `prefix` that a voter has accepted and that are live at `now`, in a
+/// database that no store is using. They are not in key order.
+///
+/// # Errors
+/// Fails if a vote cannot be read, or if `visit` fails.
+pub fn visit_votes(
+    engine: &dyn Engine,
+    prefix: &Prefix,
+    now: Timestamp,
+    visit: &mut dyn FnMut(Key, Entry) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    visit_rows(engine, |name, row| {
+        let Some(key) = name.strip_prefix(VALUE) else { return Ok(()) };
+        let (key, Record { header, body }) = (checked_key(key.as_bytes())?, decode(name, row)?);
+        if !prefix.covers(&key) || key.is_internal() || !header.is_live(now) {
+            return Ok(());
+        }
+        visit(key, Entry { header, body: Some(body) })
+    })
 }
 
 impl<'a> RegisterState<'a> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::Votes;
 use super::state::RegisterState;
+use crate::families::meta;
 use crate::families::votes::{Acceptor, QuorumView, START};
 use crate::{StorageError, Store, WriteError};
 use kvs_core::proto::quorum::{
@@ -199,6 +200,25 @@ impl Votes<'_> {
     #[must_use]
     pub fn foreign(self) -> Option<String> {
         self.state().foreign.get().cloned()
+    }
+
+    /// Notes that two processes may have voted as the voter `name`.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error. The note then lasts only until a restart.
+    pub async fn note_copied_voter(self, name: String) -> Result<(), WriteError> {
+        let note = (self.view().config.seed, name);
+        let encoded = meta::encode(&note);
+        *self.state().copied_voter.lock() = Some(note);
+        self.store.put_meta(meta::COPIED_VOTER, encoded).await
+    }
+
+    /// The name that [`Self::note_copied_voter`] was last given in this generation of the quorum. A
+    /// recovery writes all strong keys again, and so ends any divergence.
+    #[must_use]
+    pub fn copied_voter(self) -> Option<String> {
+        let (seed, name) = self.state().copied_voter.lock().clone()?;
+        (seed == self.view().config.seed).then_some(name)
     }
 
     /// The number of registers that lack writes which were chosen.

@@ -1,9 +1,16 @@
 //! A copied data directory can run alongside the original, but only under another name.
 
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
+
 use crate::support::cluster::converged;
-use crate::support::command::{kvs, on};
+use crate::support::command::{binary, clean, finish, kvs, on};
 use crate::support::node::{Place, copy_directory};
-use crate::support::{Cluster, Node, SOON, Testbed};
+use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually};
+
+const DIVERGED: &str = "strong keys may have diverged";
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -67,6 +74,7 @@ fn second_n2(cluster: &Cluster) -> Place {
 #[ignore = "slow"]
 async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_released() {
     let mut cluster = Testbed::clustered().cluster(3).await;
+    cluster.nodes.iter_mut().for_each(|node| node.place.bear(DIVERGED));
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].stop().await;
     let place = second_n2(&cluster);
@@ -118,4 +126,133 @@ async fn a_copy_that_connected_while_the_original_was_frozen_exits_when_it_wakes
     assert_eq!(copy.ended(SOON).await, 2);
     original.client.put("/kv/a", "back").await.expect(200);
     first.reads("/kv/a", "back").await;
+}
+
+/// Returns keys that both sides of a partition write, and keys that only this `side` writes.
+fn keys_of(side: &str) -> impl Iterator<Item = String> {
+    let keys = move |n| [format!("both/{n}"), format!("@group/{side}/{n}"), format!("{side}/{n}")];
+    (0..10).flat_map(keys).map(|key| format!("strong/{key}"))
+}
+
+/// Lets n2 write with n1, and a copy of n2 with n3. Returns the copy, once it has been rejected.
+async fn diverge(cluster: &mut Cluster) -> Node {
+    let write_as = async |side: &str, node: &Node| {
+        for key in keys_of(side) {
+            node.client.put(&format!("/kv/{key}"), side.to_owned()).await.expect(201);
+        }
+    };
+    cluster.nodes[2].kill();
+    cluster.nodes[1].kill();
+    let mut place = second_n2(cluster);
+    place.set("gossip.seeds", vec![cluster.nodes[2].gossip.expect("a member").to_string()]);
+    copy_directory(&cluster.nodes[1].place.data_dir(), &place.data_dir());
+    cluster.replace(1, Node::restart).await;
+    write_as("original", &cluster.nodes[1]).await;
+    cluster.nodes[0].kill();
+    cluster.nodes[1].kill();
+    cluster.replace(2, Node::restart).await;
+    let mut copy = place.start().await;
+    write_as("copy", &copy).await;
+    copy.pause();
+    cluster.nodes[2].kill();
+    for at in 0..3 {
+        cluster.replace(at, Node::restart).await;
+    }
+    cluster.converged().await;
+    copy.resume();
+    assert_eq!(copy.ended(SOON).await, 2);
+    copy
+}
+
+/// Keys with their values.
+type Values = BTreeSet<(String, String)>;
+
+fn values_in(export: &str) -> Values {
+    let lines = export.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON"));
+    lines.filter_map(|it| Some((it["key"].as_str()?.into(), it["text"].as_str()?.into()))).collect()
+}
+
+async fn gets_and_list(node: &Node) -> (Values, Values) {
+    let mut got = Values::new();
+    for key in keys_of("original").chain(keys_of("copy")) {
+        let response = node.client.get(&format!("/kv/{key}")).await;
+        got.extend((response.status == 200).then(|| (key, response.text())));
+    }
+    (got, values_in(&on(node, &["export", "strong"]).expect(0).text()))
+}
+
+/// Runs the commands of the runbook, with `home` as the home directory and the working directory.
+async fn follow_runbook(cluster: &mut Cluster, home: &Path) {
+    let runbooks = include_str!("../../../deploy/docs/RUNBOOKS.md");
+    let runbook = runbooks.split("\n## ").find(|it| it.starts_with("A voter was copied"));
+    let blocks = runbook.expect("the runbook").split("```").skip(1).step_by(2);
+    for block in blocks {
+        if block.contains("deploy/local.sh down") {
+            for node in &mut cluster.nodes {
+                node.stop().await;
+            }
+        } else if block.contains("deploy/local.sh up") {
+            for at in 0..cluster.nodes.len() {
+                cluster.replace(at, Node::restart).await;
+            }
+            cluster.converged().await;
+        }
+        let lines = block.lines().skip(1).filter(|line| !line.starts_with("deploy/local.sh"));
+        let script = Vec::from_iter(lines).join("\n");
+        let mut shell = clean("bash");
+        shell.args(["-ec", &format!(r#"kvs() {{ "$KVS" "$@"; }}; {script}"#)]).current_dir(home);
+        shell.env("HOME", home).env("KVS", binary()).env("KVS_URL", cluster.nodes[0].url());
+        finish(shell, b"").expect(0);
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_runbook_for_a_copied_voter_makes_gets_and_lists_agree_and_loses_no_value() {
+    let mut cluster = Testbed::clustered().set("sync.catch_up_wait", "0s").cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
+    for node in &mut cluster.nodes {
+        node.sees_all_vote().await;
+        node.place.bear(DIVERGED);
+        node.place.bear("have lost strong writes");
+    }
+    let copy = diverge(&mut cluster).await;
+    let reports = async |cluster: &Cluster| {
+        let mut reports = 0;
+        for node in &cluster.nodes {
+            let metrics = node.client.get("/metrics").await.expect(200).text();
+            let is_reported = metrics.contains("\nkvs_quorum_voter_copied 1");
+            let is_shown = on(node, &["status"]).text().contains(DIVERGED);
+            reports += usize::from(is_reported) + usize::from(is_shown);
+        }
+        reports
+    };
+    eventually(SOON, "a report", async || ensure(reports(&cluster).await >= 2, String::new)).await;
+
+    let (got, listed) = gets_and_list(&cluster.nodes[0]).await;
+    assert_ne!(got, listed);
+
+    let home = PathBuf::from(cluster.testbed.file("home"));
+    for (at, node) in cluster.nodes.iter().chain([&copy]).enumerate() {
+        let dir = home.join(format!(".local/state/kvs-local/{at}"));
+        std::fs::create_dir_all(&dir).expect("a directory");
+        std::os::unix::fs::symlink(node.place.data_dir(), dir.join("data")).expect("a link");
+    }
+    follow_runbook(&mut cluster, &home).await;
+    cluster.converged().await;
+    assert_eq!(reports(&cluster).await, 0);
+
+    let read = |file| values_in(&std::fs::read_to_string(home.join(file)).expect("a file"));
+    let (kept, dropped) = (read("after.ndjson"), read("dropped.ndjson"));
+    for node in &cluster.nodes {
+        assert_eq!(gets_and_list(node).await, (kept.clone(), kept.clone()));
+    }
+    let of_copy = keys_of("copy").map(|key| (key, "copy".to_owned()));
+    for value in of_copy.chain(got).chain(listed) {
+        assert_ne!(kept.contains(&value), dropped.contains(&value), "{value:?}");
+    }
+    let file = home.join("dropped.ndjson");
+    on(&cluster.nodes[0], &["import", file.to_str().expect("text")]).expect(0);
+    let (key, value) = dropped.first().expect("the sides have conflicted");
+    cluster.nodes[2].reads(&format!("/kv/{key}"), value).await;
 }

@@ -15,6 +15,7 @@
 
 mod catch_up;
 mod checks;
+mod duplicates;
 mod faults;
 mod restarts;
 
@@ -23,7 +24,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use kvs_cluster::site::SiteChange;
-use kvs_core::model::member::Reach;
 use kvs_core::model::{CaHash, Prefix, SiteKey};
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
@@ -33,6 +33,7 @@ use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::client::lock;
 use crate::disk::{Disk, Host, Journal};
@@ -70,6 +71,9 @@ struct Run {
     /// What the clients of the strong keys were told. They run on every member while `has_clients`.
     book: Arc<Mutex<Book>>,
     has_clients: bool,
+    /// Cancelled if a sick member has met a duplicate first, and has therefore rejected the original.
+    /// The core has then lost a member, so nothing more is demanded of it.
+    locked_out: CancellationToken,
     counts: Counts,
 }
 
@@ -98,9 +102,16 @@ fn play(seed: u64) -> (Counts, String) {
         } else {
             sick.truncate(run.voters / 2);
             sick.extend((run.voters..run.members()).filter(|_| run.rng.random_bool(0.3)));
-            run.lasting_faults(sick).await;
-            run.check_progress(&keys).await;
-            run.check_health_checks(&keys[1]).await;
+            let locked_out = run.locked_out.clone();
+            let judged = locked_out.run_until_cancelled(async {
+                run.lasting_faults(sick).await;
+                run.check_progress(&keys).await;
+                run.check_health_checks(&keys[1]).await;
+            });
+            judged.await;
+        }
+        if !run.counts.contains_key("Duplicate") && !run.reports_of_copies().is_empty() {
+            run.violated("a voter is reported as copied, but there was no duplicate");
         }
         if let Some((key, what)) = run.book().find_violation() {
             lock(&run.world.audit).violated(Some(&key), &what);
@@ -140,6 +151,7 @@ impl Run {
             faults: BTreeMap::new(),
             crashes: BTreeMap::new(),
             has_clients: true,
+            locked_out: CancellationToken::new(),
             counts: Counts::new(),
         };
         run.pass(STEP).await;
@@ -253,8 +265,8 @@ impl Run {
         let chosen = *pick(&mut self.rng, &core);
         let has_duplicate = self.rng.random_bool(0.2);
         if has_duplicate {
-            // An original that has only just started gets no grace period.
-            self.pass((10 * SECOND).saturating_sub(self.up(chosen).launched_at.elapsed())).await;
+            // After the passing faults, even a healthy member may not hear the original yet.
+            self.pass(10 * SECOND).await;
             let is_copy = self.rng.random();
             self.duplicate(chosen, is_copy);
         }
@@ -351,7 +363,12 @@ impl Run {
         let exit = self.world.nodes[slot].up.as_ref().and_then(Up::exit);
         if let Some(Err(NodeError::Duplicate(_))) = exit {
             if slot != self.spare() {
-                self.violated(&format!("node {slot} was sent away as a duplicate"));
+                let judge = self.world.network().rejection(slot).expect("it was rejected").by;
+                if !self.counts.contains_key("Duplicate") || !self.faults.contains_key(&judge) {
+                    self.violated(&format!("node {judge} has rejected the original node {slot}"));
+                }
+                self.count("lock-outs");
+                self.locked_out.cancel();
             }
             self.world.report(format!("node {slot} is sent away"));
             self.world.take_down(slot);
@@ -482,65 +499,6 @@ fn a_member_that_reaches_one_voter_is_healthy_while_that_voter_runs() {
             run.start_at(1, Duration::ZERO);
         }
     });
-}
-
-/// Node 0 loses its connection to node 1, meets a duplicate, and then rejects the original. Also returns
-/// the cut that keeps the duplicate from the other members.
-async fn meet_duplicate_first(run: &mut Run, is_copy: bool, restarts: bool) -> u64 {
-    run.pass(10 * SECOND).await;
-    let cut = |is_cut: &dyn Fn(usize, usize) -> bool| {
-        run.world.network().cut(run.world.ways(|a, b| is_cut(a, b) || is_cut(b, a)))
-    };
-    let from_original = cut(&|a, b| (a, b) == (0, 1));
-    let from_others = cut(&|a, b| a == run.spare() && b != 0);
-    if restarts {
-        run.crash(0);
-        run.start_at(0, Duration::ZERO);
-    } else {
-        run.pass(15 * SECOND).await;
-    }
-    run.duplicate(1, is_copy);
-    run.pass(2 * SECOND).await;
-    run.world.network().uncut(from_original);
-    let refusals =
-        |run: &Run| run.up(0).metrics.peer_refused.get_or_create(&[("reason", "name")]).get();
-    run.until("the original is rejected", |run| (refusals(run) == 0).then(String::new)).await;
-    from_others
-}
-
-#[test]
-fn a_member_that_meets_a_duplicate_first_does_not_lock_out_the_original() {
-    // Without a restart, node 0 would remember which process with that id it had met first.
-    for (is_copy, restarts) in [(false, false), (false, true), (true, true)] {
-        in_virtual_time(1, async {
-            let mut run = Run::found(1).await;
-            let cut = meet_duplicate_first(&mut run, is_copy, restarts).await;
-            run.pass(3 * SECOND).await;
-            run.world.network().uncut(cut);
-            // This fails if the original exits.
-            run.pass(GRACE).await;
-            assert!(run.world.nodes[run.spare()].up.is_none(), "the duplicate is still running");
-            let original = run.up(1).identity.node;
-            assert_eq!(run.up(0).peers.borrow()[&original].reach, Reach::Reached);
-        });
-    }
-}
-
-#[test]
-fn a_voter_and_its_copy_do_not_both_stay_if_only_one_member_reaches_the_copy() {
-    for is_rejected_again in [true, false] {
-        in_virtual_time(1, async {
-            let mut run = Run::found(1).await;
-            meet_duplicate_first(&mut run, true, true).await;
-            if !is_rejected_again {
-                sleep(SECOND).await;
-                run.world.network().cut(run.world.ways(|a, b| a.min(b) == 0 && a.max(b) == 1));
-            }
-            // Shutting down takes a few seconds after the grace period.
-            sleep(20 * SECOND).await;
-            assert!(matches!(run.up(1).exit(), Some(Err(NodeError::Duplicate(_)))));
-        });
-    }
 }
 
 #[test]

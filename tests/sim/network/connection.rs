@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::pipe::{Chunk, Pipe, wake};
-use super::{Dropped, Network, Port};
+use super::{Dropped, Network, Port, Rejection};
 
 /// The shortest pause before a lost packet is sent again.
 pub(super) const RESEND_AFTER: Duration = Duration::from_millis(50);
@@ -62,6 +62,8 @@ struct EndState {
     /// The streams that the peer has opened.
     unaccepted: VecDeque<(usize, StreamKind)>,
     closed: Option<Closed>,
+    /// Whether it was the other end that closed. Only then does the process learn why, as with QUIC.
+    was_told: bool,
     /// Whether this end has to tell the other that it has closed.
     owes_close: bool,
     received: u64,
@@ -118,6 +120,7 @@ impl End {
                 turn: 0,
                 unaccepted: VecDeque::new(),
                 closed: None,
+                was_told: false,
                 owes_close: false,
                 received: 0,
                 heard_at: Instant::now(),
@@ -212,11 +215,36 @@ impl Side {
             return;
         }
         state.closed = Some(why);
+        state.was_told = !tells;
         state.owes_close = tells && !near.process_ended.is_cancelled();
         state.pipes.values_mut().for_each(|pipe| wake(&mut pipe.writer));
         self.far().state().pipes.values_mut().for_each(|pipe| wake(&mut pipe.reader));
         near.over.cancel();
         near.may_accept.notify_one();
+    }
+
+    /// Returns what this end's process knows of a close, and notes if that is a rejection.
+    fn learn_of_close(&self) -> Option<Closed> {
+        let state = self.near().state();
+        let closed = state.closed.map(|why| if state.was_told { why } else { Closed::Lost });
+        if closed == Some(Closed::Duplicate) {
+            let rejection = Rejection { by: self.far().slot, at: Instant::now() };
+            self.connection.network.state().hosts[self.near().slot]
+                .rejection
+                .get_or_insert(rejection);
+        }
+        closed
+    }
+
+    /// Every vote and every proposal travels on a stream of the quorum.
+    fn check_right_to_send(&self, kind: StreamKind) {
+        let slot = self.near().slot;
+        let rejection = self.connection.network.rejection(slot);
+        assert!(
+            rejection.is_none_or(|it| it.at == Instant::now())
+                || !matches!(kind, StreamKind::Quorum | StreamKind::Forward | StreamKind::CatchUp),
+            "VIOLATION: node {slot} takes part in the quorum after its {rejection:?}"
+        );
     }
 
     /// Carries one packet to the other end.
@@ -374,7 +402,7 @@ impl<Peer: Send + Sync + 'static> Link<Peer> for SimLink<Peer> {
                 if let Some((stream, kind)) = near.state().unaccepted.pop_front() {
                     return Ok((kind, self.side.framed(stream)));
                 }
-                if let Some(closed) = near.state().closed {
+                if let Some(closed) = self.side.learn_of_close() {
                     return Err(closed);
                 }
                 near.may_accept.notified().await;
@@ -459,11 +487,13 @@ impl AsyncWrite for Writer {
         let Some(pipe) = state.pipes.get_mut(&self.stream) else {
             return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
         };
-        let taken = pipe.write(bytes);
+        let (kind, taken) = (pipe.kind, pipe.write(bytes));
         if taken == 0 {
             pipe.writer = Some(context.waker().clone());
             return Poll::Pending;
         }
+        drop(state);
+        self.side.check_right_to_send(kind);
         self.side.near().may_send.notify_one();
         Poll::Ready(Ok(taken))
     }

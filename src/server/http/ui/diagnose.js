@@ -145,6 +145,9 @@ function* ofNode({ node, site }, unready) {
   if (node.damage) {
     yield { tone: 'bad', title: 'The data files are damaged', text: `Effect: ${node.damage}.` };
   }
+  if (node.divergence) {
+    yield { tone: 'bad', title: 'A voter was copied', text: sentence(node.divergence) };
+  }
   if (node.backup_overdue) {
     yield { tone: 'warn', title: 'A backup is overdue', text: `Cause: ${node.backup_overdue}.` };
   }

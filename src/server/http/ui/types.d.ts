@@ -148,6 +148,7 @@ declare namespace Api {
         clock_error?: string;
         high_ahead_ms?: number;
         damage?: string;
+        divergence?: string;
         backup_overdue?: string;
         seeds: { seed: string; error?: string }[];
         gossip_key?: string;

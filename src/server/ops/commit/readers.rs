@@ -345,6 +345,10 @@ impl QuorumReader {
         self.0.has_fit_peer(syncing)
     }
 
+    pub(in crate::ops) fn divergence(&self) -> Option<String> {
+        self.0.divergence()
+    }
+
     pub(in crate::ops) fn update_metrics(&self) {
         self.0.update_metrics();
     }
