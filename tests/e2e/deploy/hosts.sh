@@ -264,6 +264,9 @@ must cluster up --overwrite edge-2
 did "reinstalled a host, and kept its data"
 
 runc delete --force h3
+# With a member down, catching up takes three seconds, which systemd must wait for.
+must client 1 put app/local served
+must prints served on 1 'systemctl restart kvs; kvs get app/local'
 boot 6
 hosts[6]=10.0.0.6
 echo 'node edge-6 10.0.0.6' >>cluster.conf
