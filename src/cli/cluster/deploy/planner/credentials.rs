@@ -81,7 +81,12 @@ impl Planner<'_> {
             self.steps.push(Step::Miss(name));
         }
         for name in checks::unlisted(self.situation, &self.keys) {
-            if !checks::stays_removed(self.situation, &self.keys, &name) {
+            if checks::stays_removed(self.situation, &self.keys, &name) {
+                self.warn(format!(
+                    "{name} was removed, but may still be running; the old credentials work on that \
+                     host until you switch it off"
+                ));
+            } else {
                 self.warn(checks::not_in_inventory(&name));
                 self.steps.push(Step::Miss(name));
             }
