@@ -124,13 +124,13 @@ impl Quorum {
         metrics.quorum_voter_copied.set(store.votes().copied_voter().is_some().into());
     }
 
-    /// Reports that strong keys may have diverged, if a process that this node has rejected as a
-    /// duplicate has the id of a voter.
-    pub(crate) async fn note_duplicate(&self, duplicate: &Member) {
+    /// Two processes are running with the id of `member`. If that is a voter's id, this reports that
+    /// strong keys may have diverged.
+    pub(crate) async fn note_copy(&self, member: &Member) {
         let votes = self.0.store.votes();
-        if votes.view().config.names(duplicate.id) {
-            tracing::error!("{}", explain_divergence(&duplicate.name));
-            if let Err(error) = votes.note_copied_voter(duplicate.name.clone()).await {
+        if votes.view().config.names(member.id) {
+            tracing::error!("{}", explain_divergence(&member.name));
+            if let Err(error) = votes.note_copied_voter(member.name.clone()).await {
                 tracing::warn!(%error, "this report will not outlast a restart");
             }
         }

@@ -94,5 +94,10 @@ pub(super) fn send_away(
     tracing::warn!("refusing a second {name} at {gossip}: {name} is running at {}", first.gossip);
     shared.metrics.peer_refused.get_or_create(&[("reason", "name")]).inc();
     second.close(Closed::Duplicate);
-    async move { quorum.note_duplicate(&duplicate).await }
+    let is_copy = duplicate.id == first.id;
+    async move {
+        if is_copy {
+            quorum.note_copy(&duplicate).await;
+        }
+    }
 }

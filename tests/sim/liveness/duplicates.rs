@@ -117,6 +117,19 @@ fn an_empty_duplicate_is_not_reported_as_a_copy() {
 }
 
 #[test]
+fn a_voter_that_returns_after_it_was_replaced_is_not_reported_as_a_copy() {
+    with_cluster(async |run| {
+        run.crash(1);
+        run.duplicate(1, false);
+        run.pass(GRACE).await;
+        run.start_now(1);
+        sleep(5 * SECOND).await;
+        assert!(run.world.network().rejection(1).is_some());
+        assert_eq!(run.reports_of_copies(), [0; 0]);
+    });
+}
+
+#[test]
 fn a_voter_that_moves_to_another_machine_is_not_reported_as_a_copy() {
     for crashes in [false, true] {
         with_cluster(async |run| {

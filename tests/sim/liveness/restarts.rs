@@ -30,7 +30,7 @@ impl Run {
         self.world.take_down(slot);
     }
 
-    fn start_now(&mut self, slot: usize) {
+    pub(super) fn start_now(&mut self, slot: usize) {
         self.start_at(slot, Duration::ZERO);
         self.supervise(slot);
     }
