@@ -75,8 +75,9 @@ pub enum NodeError {
     /// A process with this name is in the cluster already.
     #[error(
         "another {0} is already running in this cluster; give this node its own node.name and \
-         certificate, or stop both and run `kvs repair` on this one. To try out a copy or a backup, \
-         start it with clustering_enabled = false"
+         certificate, or stop both and run `kvs repair` on this one. If a voter was copied, first \
+         see \"A voter was copied\" in deploy/docs/RUNBOOKS.md. To try out a copy or a backup, start \
+         it with clustering_enabled = false"
     )]
     Duplicate(String),
     /// The named part exited unexpectedly. This is a bug.

@@ -71,7 +71,8 @@ pub enum OpenError {
     /// The directory was that of a duplicate, and nobody has released it.
     #[error(
         "this node was sent away because another {0} was already running. To keep that one, remove \
-         or rename this one. To use this one, stop both, and run `kvs repair` on this directory"
+         or rename this one. To use this one, stop both, and run `kvs repair` on this directory. If \
+         a voter was copied, first see \"A voter was copied\" in deploy/docs/RUNBOOKS.md"
     )]
     SentAway(String),
     /// The directory belongs to a different cluster.

@@ -185,7 +185,8 @@ async fn gets_and_list(node: &Node) -> (Values, Values) {
 async fn follow_runbook(cluster: &mut Cluster, home: &Path) {
     let runbooks = include_str!("../../../deploy/docs/RUNBOOKS.md");
     let runbook = runbooks.split("\n## ").find(|it| it.starts_with("A voter was copied"));
-    let blocks = runbook.expect("the runbook").split("```").skip(1).step_by(2);
+    // The first block only makes a copy to practise with.
+    let blocks = runbook.expect("the runbook").split("```").skip(1).step_by(2).skip(1);
     for block in blocks {
         if block.contains("deploy/local.sh down") {
             for node in &mut cluster.nodes {
@@ -233,11 +234,12 @@ async fn the_runbook_for_a_copied_voter_makes_gets_and_lists_agree_and_loses_no_
     assert_ne!(got, listed);
 
     let home = PathBuf::from(cluster.testbed.file("home"));
-    for (at, node) in cluster.nodes.iter().chain([&copy]).enumerate() {
+    for (at, node) in cluster.nodes.iter().enumerate() {
         let dir = home.join(format!(".local/state/kvs-local/{at}"));
         std::fs::create_dir_all(&dir).expect("a directory");
         std::os::unix::fs::symlink(node.place.data_dir(), dir.join("data")).expect("a link");
     }
+    std::os::unix::fs::symlink(copy.place.data_dir(), home.join("copy")).expect("a link");
     follow_runbook(&mut cluster, &home).await;
     cluster.converged().await;
     assert_eq!(reports(&cluster).await, 0);
