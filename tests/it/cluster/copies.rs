@@ -74,7 +74,9 @@ fn second_n2(cluster: &Cluster) -> Place {
 #[ignore = "slow"]
 async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_released() {
     let mut cluster = Testbed::clustered().cluster(3).await;
-    cluster.nodes.iter_mut().for_each(|node| node.place.bear(DIVERGED));
+    for node in &mut cluster.nodes {
+        node.place.bear(DIVERGED);
+    }
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[1].stop().await;
     let place = second_n2(&cluster);
