@@ -36,11 +36,17 @@ type Watch struct {
 	err     atomic.Pointer[error]
 }
 
-// Err says why Changes was closed.
+// Err says why Changes was closed: the context's error, or a permanent error such as
+// "unauthenticated". It returns nil while the watch is running.
 func (w *Watch) Err() error { return *or(w.err.Load(), new(error)) }
 
-// Watch yields the current values of prefix and the keys under it, then "ready", and then each change
-// until ctx ends.
+// Watch yields the current values of prefix and the keys under it, then "ready", and then each
+// change until ctx ends. It returns once a node has answered, or fails with one of the errors that
+// Client lists. Watch.Err reports a later error.
+//
+// You may read as slowly as you like. The client receives all current values before it yields the
+// first, and keeps each in memory until you have read it. If the prefix is too large for that, use
+// WatchChanges.
 func (c *Client) Watch(ctx context.Context, prefix string) (*Watch, error) {
 	return c.watch(ctx, prefix, true)
 }
@@ -56,24 +62,42 @@ func (c *Client) watch(ctx context.Context, prefix string, withValues bool) (*Wa
 	w := &Watch{Changes: changes}
 	s := &stream{client: c, prefix: prefix, isMirror: withValues}
 	isNew, isReady := withValues, false
+	var pending []Change
 	s.onEvent = func(name string, data envelope) {
 		if !s.hasStarted {
 			s.hasStarted = true
 			begun <- nil
 		}
-		// A node begins with a reset, and sends "ready" after every commit.
-		if name == "" || (name == "reset" && isNew) || (name == "ready" && isReady) {
+		switch name {
+		case "put":
+			pending = append(pending, Change{name, data.Key, data.bytes(), data.Version})
+		case "delete", "expire":
+			pending = append(pending, Change{Type: name, Key: data.Key})
+		case "reset":
+			// A node also begins with a reset, when the caller has nothing to forget.
+			if pending, isReady = nil, false; !isNew {
+				pending = append(pending, Change{Type: name})
+			}
+		case "ready":
+			// A node sends "ready" after every commit.
+			if !isReady {
+				pending = append(pending, Change{Type: name})
+			}
+			isNew, isReady = false, true
+		}
+		// A node hangs up on a slow reader, and cannot resume a list of values. So the caller gets
+		// nothing until this connection has caught up.
+		if withValues && !(isReady && s.isLive.Load()) {
 			return
 		}
-		isNew, isReady = false, name == "ready" || (isReady && name != "reset")
-		change := Change{Type: name, Key: data.Key}
-		if name == "put" {
-			change.Value, change.Version = data.bytes(), data.Version
+		for at := 0; at < len(pending) && ctx.Err() == nil; at++ {
+			select {
+			case changes <- pending[at]:
+				pending[at] = Change{} // frees the value
+			case <-ctx.Done():
+			}
 		}
-		select {
-		case changes <- change:
-		case <-ctx.Done():
-		}
+		pending = nil
 	}
 	go func() {
 		err := s.follow(ctx)

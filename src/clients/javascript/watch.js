@@ -19,14 +19,29 @@ export async function startWatch(nodes, prefix, changesOnly, signal) {
   async function* follow() {
     const stream = new Stream(nodes, prefix, !changesOnly, signal);
     let [isNew, isReady] = [!changesOnly, false];
+    /** @type {import('./index.js').Change[]} */
+    let pending = [];
     for await (const change of stream.changes()) {
       if (!stream.hasStarted) yield;
       stream.hasStarted = true;
-      // A node begins with a reset, and sends `ready` after every commit.
-      if (!change || (change.type === 'reset' ? isNew : change.type === 'ready' && isReady)) continue;
-      isNew = false;
-      isReady = change.type === 'ready' || (isReady && change.type !== 'reset');
-      yield change;
+      if (change?.type === 'reset') {
+        // A node also begins with a reset, when the caller has nothing to forget.
+        [pending, isReady] = [isNew ? [] : [change], false];
+      } else if (change?.type === 'ready') {
+        // A node sends `ready` after every commit.
+        if (!isReady) pending.push(change);
+        [isNew, isReady] = [false, true];
+      } else if (change) {
+        pending.push(change);
+      }
+      // A node hangs up on a slow reader, and cannot resume a list of values. So the caller gets
+      // nothing until this connection has caught up.
+      if (!changesOnly && !(isReady && stream.isLive)) continue;
+      // Unlike `shift`, `pop` stays fast on a long array.
+      for (pending.reverse(); pending.length > 0; ) {
+        signal?.throwIfAborted();
+        yield pending.pop();
+      }
     }
   }
   const changes = follow();

@@ -121,12 +121,33 @@ class CommandLine:
     """Has `patch` instead of `update`."""
 
     def __init__(self, cluster, variables):
-        self.binary, self.variables = cluster.binary, variables
+        self.cluster, self.binary, self.variables = cluster, cluster.binary, variables
+        self.watcher = None  # the only process that outlives its call
 
     def stop(self):
-        """No process outlives its call."""
+        if self.watcher:
+            self.watcher.kill()
+            self.watcher.communicate()
+
+    def watch(self, url, prefix):
+        """Reads one line for each call, so the command's pipe fills up in between."""
+        if not self.watcher:
+            command = [self.binary, "--url", url, "-o", "json", "watch", prefix]
+            self.watcher = self.cluster.spawn(command, self.variables, stdout=subprocess.PIPE)
+            return None
+        deadline = threading.Timer(PATIENCE, self.watcher.kill)
+        deadline.start()
+        line = self.watcher.stdout.readline()
+        deadline.cancel()
+        assert line, "the watch has ended, or has been silent for too long"
+        change = json.loads(line)
+        event, data = change["event"], change["data"]
+        put = [data["text"], version_of(data)] if event == "put" else []
+        return [event, data.get("key", ""), *put]
 
     def __call__(self, url, call, key=None, value=None, expected=None, txn=None, **_):
+        if call == "watch":
+            return {"result": self.watch(url, key)}
         expectation = [f"--expect-{name}={it}" for name, it in (expected or {}).items()]
         words = {
             "read": ["get", key],

@@ -1,5 +1,6 @@
 """A proxy in front of a node that can lose or delay requests and answers."""
 
+import re
 import select
 import socket
 import threading
@@ -7,10 +8,12 @@ import time
 from contextlib import suppress
 from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler
+from itertools import takewhile
 
 from rig.nodes import Response
 
 RESERVED = []
+READY = re.compile(rb"event: ready\n.*\n.*\n\n")
 
 
 class Exchange(BaseHTTPRequestHandler):
@@ -56,6 +59,7 @@ class Request:
         self.method, self.path, self.body, self.headers = method, path, body, headers
         self.is_write = method not in ("GET", "HEAD")
         self.response = None
+        self.has_sent_ready = False  # for a watch
 
     def forward(self):
         node, token = self.proxy.node, self.proxy.token
@@ -65,16 +69,26 @@ class Request:
         self.response = response if response.status else Response(502, b"", {})
         return self.response
 
-    def stream(self):
-        """Passes a response on as it arrives, until either side hangs up."""
+    def stream(self, first_events=b""):
+        """Passes a response on as it arrives, until either side hangs up. The client gets
+        `first_events` before the node's own."""
+        # Like a node, the proxy keeps little unsent data in the kernel.
+        self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 128 << 10)
         token = self.proxy.token or self.proxy.node.cluster.admin
         credentials = {"authorization": f"Bearer {token}"} if token else {}
         headers = {**credentials, **self.headers, "connection": "close"}.items()
         lines = [f"GET {self.path} HTTP/1.1", *(f"{name}: {it}" for name, it in headers), "\r\n"]
         with socket.create_connection(("127.0.0.1", self.proxy.node.port)) as node:
             node.sendall("\r\n".join(lines).encode())
-            while piece := node.recv(65536):
-                self.connection.sendall(piece)
+            with node.makefile("rb") as response:
+                self.connection.sendall(b"".join(takewhile(bytes.strip, response)) + b"\r\n")
+                if first_events:
+                    self.connection.sendall(b"%x\r\n%s\r\n" % (len(first_events), first_events))
+                tail = b""
+                while piece := response.read1(65536):
+                    self.connection.sendall(piece)
+                    tail = tail[-100:] + piece
+                    self.has_sent_ready |= bool(READY.search(tail))
 
     def wait_for_hangup(self, seconds):
         poll = select.poll()

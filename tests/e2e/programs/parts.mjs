@@ -19,6 +19,12 @@ try {
     const mirror = await db.mirror(key);
     assert.deepEqual([...mirror.all().values()], values);
     mirror.close();
+    // An abort also drops the values that the watch has buffered.
+    const stop = new AbortController();
+    const watch = await db.watch(key, { signal: stop.signal });
+    assert.deepEqual((await watch.next()).value.value, values[0]);
+    stop.abort();
+    await assert.rejects(watch.next(), { name: 'AbortError' });
     const numbers = [2n ** 64n + 1n, 2 ** 64, -0, 0.1];
     await db.put('numbers', numbers);
     assert.deepEqual(await db.get('numbers'), numbers);

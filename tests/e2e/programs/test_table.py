@@ -583,6 +583,33 @@ def a_watch_of_changes_says_when_it_may_have_missed_some(scene):
     assert change() == ["reset", ""]
 
 
+def a_slow_reader_gets_each_value_once_and_then_the_changes(scene, when):
+    """A node hangs up on a client that stops reading, and cannot resume a list of values."""
+    node, keys = scene.stranger, [f"{scene.key}/{number:03}" for number in range(500)]
+    # Together, the values are more than the sockets can buffer.
+    puts = [{"put": {"key": key, "text": "x" * 16_000}} for key in keys]
+    for at in range(0, len(puts), 50):
+        txn = json.dumps({"success": puts[at : at + 50]})
+        assert node.request("POST", "/txn", txn).status == 200
+    [proxy] = scene.connect(node)
+    is_watch = lambda request: request.path.startswith("/watch/")
+    expected = [["put", key] for key in keys] + [["ready", ""]]
+    if when == "after a reset":
+        # The node's own reset then arrives on a connection that has been ready.
+        empty = b"event: reset\nid: 0\ndata: {}\n\nevent: ready\nid: 0\ndata: {}\n\n"
+        proxy.inject(lambda request: request.stream(empty), is_watch)
+        expected = [["ready", ""], ["reset", ""], *expected]
+    change = partial(scene.result, "watch", key=scene.name)
+    change()
+    seen = [change()[:2] for _ in expected[: -len(keys)]]  # up to the first value
+    has_read_all = lambda: any(it.has_sent_ready for it in proxy.requests)
+    eventually("the client reads on without its caller", has_read_all)
+    proxy.hang_up()
+    node.put(f"/kv/{scene.key}", "later")
+    assert seen + [change()[:2] for _ in keys] == expected
+    assert change()[:3] == ["put", scene.key, "later"]
+
+
 def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
     refusing, dead, last = scene.connect(scene.n1, scene.n1, scene.n2)
     busy = Response(429, b"", {})
@@ -624,6 +651,9 @@ def a_caller_that_gives_up_leaves_no_lock(scene, how):
 
 def table(language):
     """Yields each case as a function and its arguments."""
+    if language in ("go", "javascript"):
+        yield a_slow_reader_gets_each_value_once_and_then_the_changes, "at the start"
+        yield a_slow_reader_gets_each_value_once_and_then_the_changes, "after a reset"
     for fault, calls in FAULTS.items():
         thens = ["another node"] if fault == "refused" else ["same node", "another node"]
         for call, kind, then in itertools.product(calls, ["local", "strong"], thens):
