@@ -632,6 +632,22 @@ def a_frozen_node_does_not_use_up_a_wait_for_a_lock(scene):
     assert scene.result("lock", key=f"strong/{scene.key}", ttl=600, wait=2 * TIMEOUT)
 
 
+def a_holder_that_is_cut_off_stops_before_the_next_begins(scene):
+    """The holder has a third of the TTL to stop, so that must outlast a stall of the machine."""
+    scene.key = f"strong/{scene.key}"
+    [proxy] = scene.connect(scene.n1)
+    # One write takes the lock, and a second one begins the lease.
+    is_held = lambda: len(scene.effects()) >= 2
+    proxy.lasting_fault = lambda request: hang(request) if is_held() else request.forward()
+    with ThreadPoolExecutor() as pool:
+        holding = pool.submit(scene.result, "lock", ttl=2 * TIMEOUT, hold=PATIENCE)
+        eventually("it holds the lock", is_held)
+        standby = {"client": f"{scene.name}-standby", "url": scene.n2.url, **PATIENT}
+        successor = scene.caller(call="lock", key=scene.key, ttl=600, **standby)["result"]
+    (_, ended, token), (began, _, next_token) = holding.result(), successor
+    assert ended < began and token < next_token
+
+
 def a_caller_that_gives_up_leaves_no_lock(scene, how):
     """Its request wins after the call has ended."""
     scene.key = f"strong/{scene.key}"
@@ -651,6 +667,9 @@ def a_caller_that_gives_up_leaves_no_lock(scene, how):
 
 def table(language):
     """Yields each case as a function and its arguments."""
+    if language != "cli":
+        # This case waits for a lock to expire, so it starts first.
+        yield (a_holder_that_is_cut_off_stops_before_the_next_begins,)
     if language in ("go", "javascript"):
         yield a_slow_reader_gets_each_value_once_and_then_the_changes, "at the start"
         yield a_slow_reader_gets_each_value_once_and_then_the_changes, "after a reset"
