@@ -27,6 +27,15 @@ const (
 
 // Client uses the first working node in its list. Goroutines can share it.
 //
+// Each call's documentation names its particular errors, by the code that Code returns. Any call
+// that makes a request can also fail with one of these codes, or with another of the node's codes:
+//
+//   - "unavailable": no node has answered in the time that WithRetryFor sets.
+//   - "no_quorum": the key is strong, and no majority of the voters is available.
+//   - "not_seen_yet": no reachable node has this client's last write of the key.
+//   - "unauthenticated" or "forbidden": the token is missing or invalid, or does not allow the call.
+//   - "outcome_unknown": the call is a write, and may have taken effect.
+//
 // If a call ends because of its context, errors.Is finds the context's error. A write that may have
 // taken effect always has the code "outcome_unknown".
 type Client struct {
@@ -35,7 +44,11 @@ type Client struct {
 	turns *turns
 }
 
-// Get reads the value of key into the variable that you point to, or fails with "key_not_found".
+// Get reads the value of key into the variable that into points to. A *[]byte gets the value's
+// bytes, a *string gets its text, and any other type is decoded from JSON.
+//
+// Get fails with "key_not_found" if the key does not exist, and with the error of encoding/json if
+// the value does not fit the variable. Client lists the other errors.
 func (c *Client) Get(ctx context.Context, key string, into any) error {
 	found, err := c.read(ctx, key)
 	if err != nil {
@@ -44,8 +57,9 @@ func (c *Client) Get(ctx context.Context, key string, into any) error {
 	return found.decode(into)
 }
 
-// Read reads the value of key into the variable that you point to, and returns its version and its
-// expiry. If the key does not exist, it returns the zero Entry and no error.
+// Read reads the value of key into the variable that into points to, and returns its version and
+// its expiry. If the key does not exist, it returns the zero Entry and no error. It otherwise
+// decodes and fails like Get.
 func (c *Client) Read(ctx context.Context, key string, into any) (Entry, error) {
 	found, err := c.read(ctx, key)
 	if err != nil {
@@ -54,8 +68,12 @@ func (c *Client) Read(ctx context.Context, key string, into any) (Entry, error) 
 	return Entry{found.Version, found.ExpiresAt}, found.decode(into)
 }
 
-// Put stores a value, which expires after ttl unless that is 0. It returns the new version, or the
-// zero Version if the write succeeded but its first response was lost.
+// Put stores value under key: a string as text, a []byte as it is, and anything else as JSON. The
+// value expires after ttl, which is rounded down to milliseconds, or never if ttl is 0. Put returns
+// the new version, or the zero Version if the write succeeded but its first response was lost.
+//
+// Put fails with "value_too_large" if the value exceeds the node's limit, and with
+// "outcome_unknown" if the value may have been stored. Client lists the other errors.
 func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Duration) (Version, error) {
 	content, err := encode(value, envelope{})
 	if err != nil {
@@ -69,13 +87,20 @@ func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Durati
 	return c.write(ctx, key, r)
 }
 
-// Delete deletes key if it exists.
+// Delete deletes key. It is not an error if the key does not exist.
+//
+// Delete fails with "outcome_unknown" if the key may have been deleted. Client lists the other
+// errors.
 func (c *Client) Delete(ctx context.Context, key string) error {
 	_, err := c.write(ctx, key, c.request("DELETE", "kv", key, write))
 	return ignoring("key_not_found", err)
 }
 
-// DeleteIf deletes key if it has the expected version, as in CAS.
+// DeleteIf deletes key if it has the expected version, as in CAS. A version mismatch is reported in
+// the Swap, not as an error.
+//
+// DeleteIf fails with "outcome_unknown" if the key may have been deleted. Client lists the other
+// errors.
 func (c *Client) DeleteIf(ctx context.Context, key string, expected Version) (Swap, error) {
 	swap, err := c.trySwap(ctx, key, expected, object{"delete": true})
 	if Code(err) == "key_not_found" {
@@ -84,9 +109,12 @@ func (c *Client) DeleteIf(ctx context.Context, key string, expected Version) (Sw
 	return swap, err
 }
 
-// CAS stores a value if key has the expected version. To compare only the UUID or only the
-// Timestamp, set only that field. The zero Version expects that the key does not exist. The value
-// expires after ttl unless that is 0. A version mismatch is reported in the Swap, not as an error.
+// CAS stores value if key has the expected version. To compare only the UUID or only the Timestamp,
+// set only that field. The zero Version expects that the key does not exist. The value expires
+// after ttl, or never if ttl is 0.
+//
+// A version mismatch is reported in the Swap, not as an error. CAS otherwise encodes and fails like
+// Put.
 func (c *Client) CAS(
 	ctx context.Context, key string, expected Version, value any, ttl time.Duration,
 ) (Swap, error) {
@@ -97,12 +125,15 @@ func (c *Client) CAS(
 	return c.trySwap(ctx, key, expected, content.fields(duration(ttl)))
 }
 
-// Update replaces the value with change(value), and returns the new value. An existing key keeps its
-// expiry. A missing key begins as T's zero value, and expires after ttl unless that is 0.
+// Update replaces the value of key with change(value), and returns the new value. An existing key
+// keeps its expiry. A missing key begins as T's zero value, and expires after ttl unless that is 0.
 //
-// This client's updates of one key take turns. change runs again if another client writes first, but
-// only one result is stored. Update fails if decoding the value into T would drop or rename a field,
-// or round a number. Use json.RawMessage to accept any JSON.
+// This client's updates of one key take turns. change runs again if another client writes first,
+// but only one result is stored.
+//
+// Update fails with "update_timeout" if it has waited too long for its turn. It also fails if
+// decoding the value into T would drop or rename a field, or round a number. Use json.RawMessage to
+// accept any JSON. Its other errors are those of Put.
 func Update[T any](
 	ctx context.Context, c *Client, key string, ttl time.Duration, change func(T) T,
 ) (T, error) {
@@ -150,8 +181,13 @@ func Update[T any](
 	}
 }
 
-// Increment adds by to a JSON integer, and returns the sum. An existing key keeps its expiry. A
-// missing key counts from zero, and expires after ttl unless that is 0.
+// Increment adds by, which may be negative, to the JSON integer in key, and returns the sum. An
+// existing key keeps its expiry. A missing key counts from zero, and expires after ttl unless that
+// is 0.
+//
+// Increment fails with "not_json" or "patch_failed" if the value is not a JSON integer. It fails
+// with "outcome_unknown" if the increment may have counted, or has counted but its sum is unknown.
+// Client lists the other errors.
 func (c *Client) Increment(
 	ctx context.Context, key string, by int64, ttl time.Duration,
 ) (int64, error) {
@@ -164,11 +200,15 @@ func (c *Client) Increment(
 	return sum, err
 }
 
-// Patch edits a JSON value. The patch is any value whose JSON is an object of fields to set (null
-// removes a field), or an array of JSON Patch operations. An existing key keeps its expiry. A missing
-// key starts as an empty object, and expires after ttl unless that is 0.
+// Patch edits the JSON value of key. The patch is any value whose JSON is an object of fields to
+// set (null removes a field), or an array of JSON Patch operations. An existing key keeps its
+// expiry. A missing key starts as an empty object, and expires after ttl unless that is 0.
 //
 // Patch returns the new value, or nil if it exceeds 64 KiB or the first response was lost.
+//
+// Patch fails with "not_json" if the value is not JSON, with "precondition_failed" if a "test"
+// operation fails, and with "patch_failed" if another operation cannot be applied. Its other errors
+// are those of Put.
 func (c *Client) Patch(
 	ctx context.Context, key string, patch any, ttl time.Duration,
 ) (json.RawMessage, error) {
@@ -195,7 +235,9 @@ func (c *Client) Patch(
 }
 
 // Touch makes key expire ttl from now, or removes its expiry if ttl is 0. This gives the key a new
-// version. It returns whether the key exists.
+// version. Touch returns whether the key exists.
+//
+// Touch fails with "outcome_unknown" if the expiry may have changed. Client lists the other errors.
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
 	r := c.request("POST", "touch", key, conditional)
 	r.path += "?ttl=" + or(duration(ttl), "none")
@@ -203,7 +245,8 @@ func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool
 	return err == nil, ignoring("key_not_found", err)
 }
 
-// History returns the revisions of key that the node has kept, newest first.
+// History returns the revisions of key that the node has kept, newest first, or nil if there are
+// none. Client lists the errors.
 func (c *Client) History(ctx context.Context, key string) (all []Revision, err error) {
 	r := request{method: "GET", path: "/history/" + quote(key), isStrong: isStrong(key)}
 	var history struct{ Revisions []envelope }
@@ -214,8 +257,9 @@ func (c *Client) History(ctx context.Context, key string) (all []Revision, err e
 	return all, ignoring("key_not_found", err)
 }
 
-// List returns the keys under prefix with the bytes of their values. The result is not a snapshot:
-// keys can change while they are being listed.
+// List returns the keys under prefix with the bytes of their values. Each key includes the prefix.
+// The result is not a snapshot: keys can change while they are being listed. Client lists the
+// errors.
 func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, error) {
 	items, err := c.ListWith(ctx, prefix, ListOptions{})
 	if err != nil {
@@ -228,7 +272,9 @@ func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, er
 	return all, nil
 }
 
-// ListWith is like List, but returns the keys in order, each with its version and its expiry.
+// ListWith is like List, but returns the keys in order, each with its version and its expiry. It
+// fails if options.Limit is negative, and with "bad_request" if options.Quorum is set for a prefix
+// outside strong/.
 func (c *Client) ListWith(ctx context.Context, prefix string, options ListOptions) ([]Item, error) {
 	if options.Limit < 0 {
 		return nil, errors.New("the limit cannot be negative")
@@ -262,7 +308,8 @@ func (c *Client) ListWith(ctx context.Context, prefix string, options ListOption
 }
 
 // IsConnected reports whether the node that serves this client's local keys is connected to another
-// member (or to a hub, if the node is a site). It is false if no node answers.
+// member (or to a hub, if the node is a site). If no node answers, it returns false and no error.
+// It fails with "feature_disabled" if the node is older than 0.3.0.
 func (c *Client) IsConnected(ctx context.Context) (bool, error) {
 	return c.nodes.isConnected(ctx, c.nodes.current(false), len(c.nodes.endpoints))
 }

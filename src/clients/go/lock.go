@@ -24,10 +24,13 @@ const (
 // left, so that the work has time to stop.
 type Work = func(ctx context.Context, token int64) error
 
-// Lock waits for the lock key, and holds it while work runs. If this process dies, the lock is free
-// after ttl. Lock returns the error of work, or "lock_lost" if the lock was lost.
+// Lock waits for the lock key, which must be under strong/, and holds it while work runs. If this
+// process dies, the lock is free after ttl, which must be at least a second. The wait continues
+// through outages until ctx ends, and Lock then returns the error of ctx.
 //
-// The wait continues through outages until ctx ends. Work's context also ends with ctx.
+// Work's context ends when the lock is lost, or when ctx ends. Lock returns the error of work, or
+// "lock_lost" if the lock was lost. It also fails with a permanent error, such as "forbidden" if
+// the token may not both read and write the key.
 func (c *Client) Lock(ctx context.Context, key string, ttl time.Duration, work Work) error {
 	return c.TryLock(ctx, key, ttl, forever, work)
 }

@@ -22,6 +22,8 @@ type Mirror struct {
 // Mirror returns a complete copy of prefix and the keys under it, which stays current until ctx
 // ends. Unless onChange is nil, it is called once the copy is complete, and after each change. A
 // transaction that was committed on the mirror's node appears in the copy all at once.
+//
+// If Mirror cannot get the first copy, it fails with one of the errors that Client lists.
 func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirror)) (*Mirror, error) {
 	m := &Mirror{changes: map[string]*envelope{}}
 	begun := make(chan error, 1)
@@ -57,8 +59,9 @@ func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirro
 	return m, <-begun
 }
 
-// Get reads the value of key, or fails with "key_not_found". Pass the full key, including the
-// prefix.
+// Get reads the value of key into the variable that into points to, like Client.Get, but makes no
+// request. Pass the full key, including the prefix. Get fails with "key_not_found" if the key does
+// not exist, or with the error that has stopped the mirror.
 func (m *Mirror) Get(key string, into any) error {
 	m.mutex.RLock()
 	defer m.mutex.RUnlock()
@@ -71,7 +74,8 @@ func (m *Mirror) Get(key string, into any) error {
 	return &Error{Code: "key_not_found", Detail: "no such key: " + key}
 }
 
-// All returns every key with the bytes of its value.
+// All returns every key with the bytes of its value. If the mirror has stopped, All returns its
+// last values together with the error that has stopped it.
 func (m *Mirror) All() (map[string][]byte, error) {
 	m.mutex.RLock()
 	defer m.mutex.RUnlock()

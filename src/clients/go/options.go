@@ -24,7 +24,8 @@ func WithTimeout(timeout time.Duration) Option {
 // WithRetryFor sets how long a call keeps retrying. The default is 20 s, and 0 allows one attempt.
 func WithRetryFor(span time.Duration) Option { return func(n *nodes) { n.retryFor = span } }
 
-// FromEnv calls New with KVS_URL, KVS_TOKEN and KVS_CA. Without a token, it uses KVS_TOKEN_FILE.
+// FromEnv calls New with KVS_URL, KVS_TOKEN, KVS_CA and the options. Without a token, it uses
+// KVS_TOKEN_FILE. It fails like New and UseTokenFile.
 func FromEnv(options ...Option) (*Client, error) {
 	token := os.Getenv("KVS_TOKEN")
 	c, err := New(os.Getenv("KVS_URL"), token, os.Getenv("KVS_CA"), options...)
@@ -35,7 +36,11 @@ func FromEnv(options ...Option) (*Client, error) {
 }
 
 // New creates a client from the URLs of the nodes, separated by commas, an access token, and the
-// path of a PEM file with the CAs to trust. Each of the three may be empty.
+// path of a PEM file with the CAs to trust. Each of the three may be empty, which stands for
+// http://127.0.0.1:8080, no token, and the system's trust store.
+//
+// New makes no request. It fails if a URL or an option is invalid, or if it cannot read a
+// certificate from the file.
 func New(urls, token, ca string, options ...Option) (*Client, error) {
 	n := &nodes{timeout: 7 * time.Second, retryFor: 20 * time.Second}
 	for _, option := range options {
@@ -67,7 +72,8 @@ func New(urls, token, ca string, options ...Option) (*Client, error) {
 	return c, nil
 }
 
-// UseTokenFile makes each request read the token from a file. Call it before the first request.
+// UseTokenFile makes each request read the token from the file at path. Call it before the first
+// request. It fails if the file cannot be read.
 func (c *Client) UseTokenFile(path string) error {
 	c.nodes.token.file = path
 	_, err := os.ReadFile(path)

@@ -12,8 +12,13 @@ type Outcome struct {
 	Results   []json.RawMessage
 }
 
-// Txn runs a transaction, which is any value whose JSON has the lists that "kvs txn --help"
-// describes. The transaction never runs twice, even if the client retries the request.
+// Txn runs txn, which is any value whose JSON has the lists that "kvs txn --help" describes. The
+// transaction never runs twice, even if the client retries the request. A comparison that fails is
+// reported in the Outcome, not as an error.
+//
+// Txn fails with "strong_prefix" if it names a strong key but does not stay within one group, with
+// "too_many_operations" if it exceeds the node's limit, and with "outcome_unknown" if it may have
+// run. Client lists the other errors.
 func (c *Client) Txn(ctx context.Context, txn any) (outcome Outcome, err error) {
 	var lists struct {
 		Compare          []struct{ Key string }

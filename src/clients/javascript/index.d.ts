@@ -156,16 +156,24 @@ export interface Change {
  */
 export interface Mirror {
   /**
-   * Returns the value of `key`. Pass the full key, including the prefix. Do not modify the value.
+   * Returns the value of `key`, or `undefined` if it has none. Pass the full key, including the
+   * prefix. Do not modify the value.
+   *
+   * @throws If the mirror is closed, or has stopped after a permanent error.
    */
   get(key: string): any;
-  /** Returns all keys and values. */
+  /**
+   * Returns all keys and values.
+   *
+   * @throws If the mirror is closed, or has stopped after a permanent error.
+   */
   all(): Map<string, any>;
   /**
    * Like `Client.isConnected`, for the node that the copy comes from. If this is false, the copy
    * may be out of date.
    */
   isConnected(options?: CallOptions): Promise<boolean>;
+  /** Stops the mirror and closes its connection, so that the process can exit. */
   close(): void;
 }
 
@@ -205,39 +213,84 @@ export class KvsError extends Error {
  * A string is stored as text, a Uint8Array as it is, and anything else as JSON. A value that JSON
  * would change, such as a Map, a Date or NaN, is refused with a TypeError. An integer beyond
  * `Number.MAX_SAFE_INTEGER` is read as a bigint. An unknown option is a TypeError too.
+ *
+ * Each call's documentation names its particular errors. Any call that makes a request can also
+ * reject with a `KvsError` that has one of these codes, or another of the node's codes:
+ *
+ * - `unavailable`: no node has answered within `retryFor`.
+ * - `no_quorum`: the key is strong, and no majority of the voters is available.
+ * - `not_seen_yet`: no reachable node has this client's last write of the key.
+ * - `unauthenticated` or `forbidden`: the token is missing or invalid, or does not allow the call.
+ * - `outcome_unknown`: the call is a write, and may have taken effect.
  */
 export class Client {
-  /** A string stands for `{ url }`. */
+  /**
+   * Creates a client, but makes no request. A string stands for `{ url }`.
+   *
+   * @throws {TypeError} If a URL or an option is invalid.
+   * @throws {Error} If `ca` or `tokenFile` cannot be read.
+   */
   constructor(options?: ClientOptions | string);
 
-  /** Returns the value of `key`, or `undefined` if it has none. */
+  /**
+   * Returns the value of `key`, or `undefined` if it has none. Text is returned as a string, JSON
+   * is parsed, and any other value is a Uint8Array.
+   *
+   * @throws {KvsError} The errors that {@link Client} lists.
+   */
   get(key: string, options?: CallOptions): Promise<any>;
 
-  /** Returns the value of `key` with its version and its expiry, or `undefined` if it has none. */
+  /**
+   * Returns the value of `key` with its version and its expiry, or `undefined` if it has none.
+   *
+   * @throws {KvsError} The errors that {@link Client} lists.
+   */
   read(key: string, options?: CallOptions): Promise<Entry | undefined>;
 
   /**
-   * Stores a value. Returns the new version, or `undefined` if the write succeeded but its first
-   * response was lost.
+   * Stores `value` under `key`. The value expires after `options.ttl` seconds, or never if that is
+   * not set. Returns the new version, or `undefined` if the write succeeded but its first response
+   * was lost.
+   *
+   * @throws {TypeError} If JSON would change the value.
+   * @throws {KvsError} `value_too_large` if the value exceeds the node's limit, or
+   *   `outcome_unknown` if the value may have been stored.
    */
   put(key: string, value: unknown, options?: WriteOptions): Promise<Version | undefined>;
 
-  /** Deletes `key` if it exists. */
+  /**
+   * Deletes `key`. It is not an error if the key does not exist.
+   *
+   * @throws {KvsError} `outcome_unknown` if the key may have been deleted.
+   */
   delete(key: string, options?: CallOptions): Promise<void>;
 
-  /** Deletes `key` if it is as expected. */
+  /**
+   * Deletes `key` if it is as `expected`. A mismatch is reported in the result, not as an error.
+   *
+   * @throws {KvsError} `outcome_unknown` if the key may have been deleted.
+   */
   deleteIf(key: string, expected: Expected, options?: CallOptions): Promise<Swap>;
 
-  /** Stores a value if `key` is as expected. */
+  /**
+   * Stores `value` if `key` is as `expected`. The value expires after `options.ttl` seconds, or
+   * never if that is not set. A mismatch is reported in the result, not as an error.
+   *
+   * @throws The errors of `put`.
+   */
   cas(key: string, expected: Expected, value: unknown, options?: WriteOptions): Promise<Swap>;
 
   /**
-   * Replaces the value with `change(value)`, and returns the new value. If this creates the key,
-   * the key expires after `ttl`. An existing key keeps its expiry.
+   * Replaces the value of `key` with `change(value)`, and returns the new value. `change` gets
+   * `undefined` for a missing key, which then expires after `options.ttl` seconds. An existing key
+   * keeps its expiry.
    *
-   * This client's updates of one key take turns. `change` runs again if another client writes first,
-   * but only one result is stored. If the value has a fraction that a JavaScript number would round,
-   * this throws a TypeError.
+   * This client's updates of one key take turns. `change` runs again if another client writes
+   * first, but only one result is stored.
+   *
+   * @throws {TypeError} If the stored value has a fraction that a JavaScript number would round.
+   * @throws {KvsError} `update_timeout` if the update has waited too long for its turn.
+   * @throws The errors of `put`, and whatever `change` throws.
    */
   update<T>(
     key: string,
@@ -246,44 +299,74 @@ export class Client {
   ): Promise<T>;
 
   /**
-   * Adds to a JSON integer, and returns the sum, which is a bigint if a number cannot hold it. An
-   * existing key keeps its expiry. A missing key counts from zero, and expires after `ttl`.
+   * Adds `options.by`, or 1, to the JSON integer in `key`. Returns the sum, which is a bigint if a
+   * number cannot hold it. An existing key keeps its expiry. A missing key counts from zero, and
+   * expires after `options.ttl` seconds.
+   *
+   * @throws {KvsError} `not_json` or `patch_failed` if the value is not a JSON integer, or
+   *   `outcome_unknown` if the increment may have counted, or has counted but its sum is unknown.
    */
   increment(key: string, options?: IncrementOptions): Promise<number>;
 
   /**
-   * Edits a JSON value with an object of fields to set (`null` removes a field), or with an array of
-   * JSON Patch operations. An existing key keeps its expiry. A missing key starts as an empty object,
-   * and expires after `ttl`.
+   * Edits the JSON value of `key`. `patch` is an object of fields to set (`null` removes a field),
+   * or an array of JSON Patch operations. An existing key keeps its expiry. A missing key starts as
+   * an empty object, and expires after `options.ttl` seconds.
    *
    * Returns the new value, or `undefined` if it exceeds 64 KiB or the first response was lost.
+   *
+   * @throws {KvsError} `not_json` if the value is not JSON, `precondition_failed` if a `test`
+   *   operation fails, or `patch_failed` if another operation cannot be applied.
+   * @throws The errors of `put`.
    */
   patch(key: string, patch: object, options?: WriteOptions): Promise<any>;
 
   /**
    * Makes `key` expire `ttl` seconds from now, or removes its expiry if `ttl` is `null`. This gives
    * the key a new version. Returns whether the key exists.
+   *
+   * @throws {KvsError} `outcome_unknown` if the expiry may have changed.
    */
   touch(key: string, ttl: number | null, options?: CallOptions): Promise<boolean>;
 
-  /** Returns the revisions of `key` that the node has kept, newest first. */
+  /**
+   * Returns the revisions of `key` that the node has kept, newest first. The array is empty if
+   * there are none.
+   *
+   * @throws {KvsError} The errors that {@link Client} lists.
+   */
   history(key: string, options?: CallOptions): Promise<Revision[]>;
 
   /**
-   * Returns the keys under `prefix` and their values, in key order. The result is not a snapshot:
-   * keys can change while they are being listed.
+   * Returns the keys under `prefix` and their values, in key order. Each key includes the prefix.
+   * The result is not a snapshot: keys can change while they are being listed.
+   *
+   * @throws {TypeError} If `options.limit` is less than 1.
+   * @throws {KvsError} `bad_request` if `options.quorum` is set for a prefix outside `strong/`.
    */
   list(prefix: string, options?: ListOptions): Promise<Map<string, any>>;
 
   /**
-   * Runs a transaction. The transaction never runs twice, even if the client retries the request.
+   * Runs the transaction in `lists`. The transaction never runs twice, even if the client retries
+   * the request. A comparison that fails is reported in the result, not as an error.
+   *
+   * @throws {KvsError} `strong_prefix` if the transaction names a strong key but does not stay
+   *   within one group, `too_many_operations` if it exceeds the node's limit, or `outcome_unknown`
+   *   if it may have run.
    */
   txn(lists: Txn, options?: CallOptions): Promise<Outcome>;
 
   /**
-   * Yields the current values of `prefix` and the keys under it, then `ready`, and then each change.
-   * The watch lasts until you leave the `for await` loop or the signal aborts, even while no node
-   * answers.
+   * Yields the current values of `prefix` and the keys under it, then `ready`, and then each
+   * change. The call resolves once a node has answered. The watch lasts until you leave the `for
+   * await` loop or the signal aborts, even while no node answers.
+   *
+   * You may read as slowly as you like. The client receives all current values before it yields the
+   * first, and keeps each in memory until you have read it. If the prefix is too large for that,
+   * set `options.changesOnly`.
+   *
+   * @throws {KvsError} The errors that {@link Client} lists, if the watch cannot start. Later, the
+   *   loop throws the signal's reason, or a permanent error such as `unauthenticated`.
    */
   watch(prefix: string, options?: WatchOptions): Promise<AsyncIterableIterator<Change>>;
 
@@ -291,6 +374,9 @@ export class Client {
    * Returns a complete copy of `prefix` and the keys under it, which stays current until you close
    * it or the signal aborts. Calls `onChange(mirror)` once the copy is complete, and after each
    * change. A transaction that was committed on the mirror's node appears in the copy all at once.
+   *
+   * @throws {KvsError} The errors that {@link Client} lists, if the client cannot get the first
+   *   copy.
    */
   mirror(
     prefix: string,
@@ -299,14 +385,23 @@ export class Client {
   ): Promise<Mirror>;
 
   /**
-   * Waits for the lock `key`, and holds it while `work` runs. The wait continues through outages.
-   * The call rejects with `lock_lost` if the lock was lost.
+   * Waits for the lock `key`, holds it while `work` runs, and returns the result of `work`. The
+   * wait continues through outages. If the lock is lost, the lease's `signal` aborts, and `work`
+   * must stop.
+   *
+   * @throws {TypeError} If `key` is not under `strong/`, or `options.ttl` is less than 1 second.
+   * @throws {KvsError} `lock_timeout` if the wait exceeds `options.timeout` seconds, `lock_lost` if
+   *   the lock was lost, or a permanent error, such as `forbidden` if the token may not both read
+   *   and write the key.
+   * @throws Whatever `work` throws, unless the lock was lost.
    */
   lock<T>(key: string, work: (lease: Lease) => T | Promise<T>, options?: LockOptions): Promise<T>;
 
   /**
-   * Whether the node that serves this client's local keys is connected to another member (or to a
-   * hub, if the node is a site). This is false if no node answers.
+   * Returns whether the node that serves this client's local keys is connected to another member
+   * (or to a hub, if the node is a site). This is false if no node answers.
+   *
+   * @throws {KvsError} `feature_disabled` if the node is older than 0.3.0.
    */
   isConnected(options?: CallOptions): Promise<boolean>;
 }
