@@ -1,5 +1,6 @@
 """The services in deploy/docs/CLIENTS.md do their job, and stop cleanly on SIGTERM."""
 
+import re
 import signal
 import subprocess
 import sys
@@ -8,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from callers import Program, SlowClock
 from faults import Proxy
+from projects import GUIDE
 from rig import ENVIRONMENT, PATIENCE, Cluster, binary, eventually, free_port, request
 
 
@@ -19,6 +21,21 @@ def node():
 
 def written_in(language):
     return pytest.mark.parametrize("project", [language], indirect=True)
+
+
+def test_a_program_connects_with_tls_and_a_token(project):
+    with Cluster("n1", tokens=True) as cluster:
+        [node] = cluster.nodes
+        node.use_tls()
+        cluster.start()
+        node.put("/kv/app/greeting", "hello")
+        [command] = re.findall(r"`kvs (token new [^`]*) > app.token`", GUIDE)
+        (cluster.home / "app.token").write_text(cluster.kvs(*command.split()))
+        (cluster.home / "keys/ca.pem").write_bytes((cluster.home / "ca.pem").read_bytes())
+        source = project.home / f"connect.{project.suffix}"
+        source.write_text(source.read_text().replace("https://n1:8080", node.url))
+        program = Program([node], project["connect"], KVS_URL="", KVS_CA="", KVS_TOKEN="")
+        assert program.finish() == ["hello"]
 
 
 @written_in("python")
@@ -118,6 +135,21 @@ def test_workers_run_each_job_once_and_release_their_locks(project, node):
         eventually("each job's lock is released", lambda: len(released()) == 30)
         lines = [line for it in workers for line in it.stop() if line != "waiting for jobs"]
     assert sorted(lines) == sorted(f"running job {it}" for it in range(30))
+
+
+@written_in("python")
+def test_a_worker_carries_on_after_it_has_lost_a_lock(project, node):
+    is_done = lambda job: node.get(f"/kv/strong/jobs/{job}").status == 404
+    node.put("/kv/strong/jobs/1", "first")
+    with Proxy(node) as proxy:
+        take_lock_away = lambda: node.request("DELETE", "/kv/strong/running/1")
+        reads_job = lambda request: request.path.startswith("/kv/strong/jobs/1")
+        proxy.inject(lambda request: take_lock_away() and request.forward(), reads_job)
+        worker = Program([node], project["jobs"], KVS_URL=proxy.url)
+        worker.prints("lost the lock for strong/jobs/1")
+        node.put("/kv/strong/jobs/2", "second")
+        eventually("both jobs are done", lambda: is_done(1) and is_done(2))
+        worker.stop()
 
 
 def is_release(request):
