@@ -262,7 +262,16 @@ impl Driver {
         show(&self.io.seeds, self.seeds.answers());
         show(&self.io.syncing_members, self.machine.syncing());
         let now = self.now();
-        self.tracker.update(self.machine.members(), now, self.io.clock.now());
+        let mut members = self.machine.members();
+        // News of a retirement must not add a member to the list, not even for a moment.
+        members.retain(|(Member { id, .. }, _)| {
+            let is_old_news = !self.tracker.lists(*id) && self.machine.is_retired(*id);
+            if is_old_news {
+                self.machine.forget(*id);
+            }
+            !is_old_news || *id == self.io.me.id
+        });
+        self.tracker.update(members, now, self.io.clock.now());
         let is_retired = |id| self.machine.is_retired(id);
         for Member { name, id, .. } in
             self.tracker.forget(self.io.me.id, self.io.settings.forget_after, is_retired)

@@ -85,6 +85,10 @@ impl MemberTracker {
         overdue
     }
 
+    pub(super) fn lists(&self, id: NodeId) -> bool {
+        self.rows.contains_key(&id)
+    }
+
     pub(super) fn members(&self) -> Vec<(Member, MemberState)> {
         self.rows.values().map(|row| (row.member.clone(), row.state)).collect()
     }

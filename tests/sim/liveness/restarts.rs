@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rand::RngExt as _;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::faults::Fault;
 use super::{Run, SECOND, STEP};
@@ -207,5 +207,27 @@ fn a_member_that_stops_in_good_order_delivers_its_last_write() {
         run.demand(0, "PUT", KEY, &value).await;
         run.stop(0).await;
         assert!(run.demand(1, "GET", KEY, "").await == value, "the write has stayed behind");
+    });
+}
+
+#[test]
+fn a_member_that_two_nodes_retire_at_once_is_not_listed_again() {
+    with_cluster(async |run| {
+        run.stop(2).await;
+        run.pass(10 * SECOND).await;
+        // Neither hears of the other's retirement before it has made its own.
+        let cut = run.world.network().cut(run.world.ways(|_, _| true));
+        for slot in [0, 1] {
+            run.demand(slot, "POST", "/cluster/leave", r#"{"name":"n2","force":true}"#).await;
+            sleep(Duration::from_millis(1)).await;
+        }
+        run.world.network().uncut(cut);
+        for _ in 0..100 {
+            for slot in [0, 1] {
+                let cluster = run.demand(slot, "GET", "/cluster", "").await;
+                assert!(!cluster.contains(r#""name":"n2""#), "node {slot}: {cluster}");
+            }
+            sleep(SECOND / 10).await;
+        }
     });
 }
