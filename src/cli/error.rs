@@ -3,7 +3,6 @@
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use serde::Serialize;
 use serde_json::value::RawValue;
@@ -11,7 +10,6 @@ use uuid::Uuid;
 
 use super::words::count;
 use kvs_client::Error;
-use kvs_client::api::Problem;
 use kvs_client::api::code::UUID_FORGOTTEN;
 use kvs_runtime::config::ConfigError;
 use kvs_server::node::NodeError;
@@ -45,6 +43,9 @@ pub(crate) enum CliError {
     /// Wraps `cause` in a more helpful message while keeping its code and exit status.
     #[error("{message}")]
     Context { message: String, cause: Box<CliError> },
+    /// The same request may succeed later.
+    #[error(transparent)]
+    Temporary(Box<CliError>),
     /// Exits with this status without printing anything.
     #[error("the command exited with status {0}")]
     Exit(u8),
@@ -59,7 +60,6 @@ pub(crate) struct ErrorResponse {
     /// `None` if the body is not a problem document.
     pub code: Option<String>,
     pub message: String,
-    pub retry_after: Option<Duration>,
     pub is_in_doubt: bool,
     /// The unmodified body, for `-o json`.
     pub body: Vec<u8>,
@@ -80,6 +80,7 @@ impl CliError {
             Error::Unreachable { .. } => {
                 "check that `kvs serve` is running there, or choose another node with --url or KVS_URL"
             }
+            Error::Cut { .. } => "try again",
             Error::NotANode { .. } => "check --url or KVS_URL, and any proxy in between",
             _ => "check --url or KVS_URL",
         };
@@ -93,7 +94,7 @@ impl CliError {
         Self::Transport { error: Error::Cut { url, reason }.into(), message }
     }
 
-    pub(crate) fn as_transport(&self) -> Option<&Error> {
+    fn as_transport(&self) -> Option<&Error> {
         if let Self::Transport { error, .. } = self { Some(error) } else { None }
     }
 
@@ -121,14 +122,23 @@ impl CliError {
         match self {
             Self::Transport { error, .. } => error.is_in_doubt(),
             Self::Rejected(rejection) => rejection.is_in_doubt,
-            Self::Context { cause, .. } => cause.is_in_doubt(),
+            Self::Context { cause, .. } | Self::Temporary(cause) => cause.is_in_doubt(),
             _ => false,
         }
     }
 
-    /// Advises the user to repeat a strong write, if that would settle its outcome.
+    /// Whether the same request may succeed later.
+    pub(crate) fn may_pass(&self) -> bool {
+        match self {
+            Self::Temporary(_) => true,
+            Self::Context { cause, .. } => cause.may_pass(),
+            _ => matches!(self.as_transport(), Some(Error::Cut { .. })),
+        }
+    }
+
+    /// Advises the user to repeat a strong write in doubt, if that would settle its outcome.
     pub(crate) fn with_uuid_to_repeat(self, uuid: Uuid) -> Self {
-        if !self.is_in_doubt() || self.is_uuid_forgotten() {
+        if self.rejection().is_some_and(|rejection| rejection.message.contains(UUID_FORGOTTEN)) {
             return self;
         }
         let what = match (self.as_transport(), self.code()) {
@@ -141,20 +151,10 @@ impl CliError {
         self.context(|_| format!("{what}; to settle it, repeat the write with the uuid {uuid}"))
     }
 
-    /// Whether the outcome is unknown, and a retry with the same uuid cannot settle it.
-    pub(crate) fn is_uuid_forgotten(&self) -> bool {
-        self.rejection().is_some_and(|rejection| rejection.message.contains(UUID_FORGOTTEN))
-    }
-
-    /// The uuid that the voters offer in place of one whose date they have refused.
-    pub(crate) fn fresh_uuid(&self) -> Option<Uuid> {
-        serde_json::from_slice::<Problem<'_>>(&self.rejection()?.body).ok()?.fresh_uuid
-    }
-
     fn rejection(&self) -> Option<&ErrorResponse> {
         match self {
             Self::Rejected(rejection) => Some(rejection),
-            Self::Context { cause, .. } => cause.rejection(),
+            Self::Context { cause, .. } | Self::Temporary(cause) => cause.rejection(),
             _ => None,
         }
     }
@@ -185,7 +185,7 @@ impl CliError {
                 Error::NotANode { .. } => (3, "no_kvs_node"),
                 _ => (3, "unexpected_answer"),
             },
-            Self::Context { cause, .. } => cause.exit_status_and_code(),
+            Self::Context { cause, .. } | Self::Temporary(cause) => cause.exit_status_and_code(),
             Self::Exit(status) => (*status, "command_failed"),
             Self::Node(error) => (error.exit_code(), "node_failed"),
         }
@@ -228,7 +228,6 @@ mod tests {
             status: 503,
             code,
             message,
-            retry_after: None,
             is_in_doubt: false,
             body,
         }))

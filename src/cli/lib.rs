@@ -33,6 +33,7 @@ use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use rustix::fs::Mode;
 use rustix::process::umask;
+use tokio::runtime::Builder;
 
 use self::client::{Client, ClientOptions};
 use self::cluster::init::{self, ClusterCommand};
@@ -453,14 +454,16 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
             block_on(listing::ls(&open()?, &under.prefix, &consistency, out))
         }
         Command::Watch { under, since, changes_only } => {
-            block_on(watch::watch(&open()?, &under.prefix, since, changes_only, out))
+            let client = open()?;
+            let watch = watch::watch(&client, &under.prefix, since, changes_only, out);
+            run_on(Builder::new_multi_thread().worker_threads(1), watch)
         }
         Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
         Command::Lock(command) => block_on(lock::lock(&open()?, &command, arguments.output)),
         Command::Apply(command) => block_on(apply::apply(&open()?, &command, out)),
         Command::Follow(command) => block_on(follow::follow(&connection, &command, out)),
         Command::Rollout(command) => block_on(rollout::rollout(&open()?, &command, out)),
-        Command::Status { health: None } => block_on(manage::status(&open()?, out)),
+        Command::Status { health: None } => block_on(manage::status(&open()?.waiting(false), out)),
         Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
         Command::Members => block_on(manage::members(&open()?, out)),
         Command::Site(command) => block_on(site::site(&open()?, command, out)),
@@ -470,7 +473,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),
         Command::Leave { name, force } => block_on(manage::leave(&open()?, &name, force, out)),
         Command::Import(command) => {
-            block_on(import::import(&open()?, &command, &Clock::system(), out))
+            block_on(import::import(&open()?.waiting(false), &command, &Clock::system(), out))
         }
         Command::Export(export::Export { under, from, votes }) => match from {
             Some(dir) => export::export_dir(&dir, &under.prefix, votes, Clock::system().now(), out),
@@ -501,9 +504,11 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
 
 /// Runs a client command on a single-threaded runtime.
 fn block_on(work: impl Future<Output = Result>) -> Result {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
-        .map_err(|e| CliError::Usage(format!("cannot start: {e}")))?;
+    run_on(&mut Builder::new_current_thread(), work)
+}
+
+fn run_on(runtime: &mut Builder, work: impl Future<Output = Result>) -> Result {
+    let runtime =
+        runtime.enable_all().build().map_err(|e| CliError::Usage(format!("cannot start: {e}")))?;
     runtime.block_on(work)
 }

@@ -1,30 +1,24 @@
-//! How commands talk to a node, on top of `kvs_client::transport`.
-//!
-//! A person at a terminal does not want to wait through retries, so each node gets one attempt. A
-//! write to a local key is never retried if it may already have taken effect.
+//! How commands talk to a node. [`kvs_client::interactive`] decides on retries and failover, and this
+//! module adds the timeouts and the messages of the command line.
 
 mod options;
 mod rejection;
-mod request;
 pub(crate) mod retry;
 mod trust;
 
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, TRANSFER_ENCODING};
+use reqwest::header::{CONTENT_TYPE, TRANSFER_ENCODING};
 use reqwest::{Method, Response};
 
 pub(crate) use self::options::ClientOptions;
-use self::options::Token;
 use self::rejection::read_rejection;
-pub(crate) use self::request::NodeRequest;
 use super::error::{CliError, ErrorResponse, Result};
 use super::output::{self, Output};
 use kvs_client::Error;
-use kvs_client::api::Health;
+pub(crate) use kvs_client::interactive::Request as NodeRequest;
+use kvs_client::interactive::{self, Failure};
 use kvs_client::transport::Endpoint;
 pub(crate) use kvs_client::transport::{header_text, key_path, prefix_path, query_value};
 use kvs_core::model::ContentType;
@@ -33,21 +27,12 @@ use kvs_core::model::ContentType;
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The timeout for slow operations such as backups and syncs.
 pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
-/// How long a node may take to show that it is alive, if there is another one to try.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends requests to one node, and moves on to the next if that one fails.
 #[derive(Clone, Debug)]
 pub(crate) struct Client {
-    /// There is at least one.
-    nodes: Vec<Endpoint>,
-    token: Option<Arc<Token>>,
-    /// Whether a node has accepted the token for any request.
-    was_admitted: Arc<AtomicBool>,
-    /// The index of the node in use.
-    current: Arc<AtomicUsize>,
-    /// Whether that node has responded.
-    has_responded: Arc<AtomicBool>,
+    pub nodes: interactive::Client,
+    waits: bool,
     /// The `--ca` file, for error messages.
     ca: Option<PathBuf>,
 }
@@ -55,34 +40,25 @@ pub(crate) struct Client {
 impl Client {
     /// Validates the options and creates a client. Does not connect yet.
     pub(crate) fn open(connection: &ClientOptions) -> Result<Self> {
-        let urls = connection.urls()?;
-        let token = connection.token()?.map(Arc::new);
-        // Treat an empty `KVS_CA` as unset.
-        let ca = connection.ca.clone().filter(|ca| !ca.as_os_str().is_empty());
-        let nodes = trust::endpoints(&urls, ca.as_deref())?;
-        Ok(Self {
-            nodes,
-            token,
-            was_admitted: Arc::default(),
-            current: Arc::default(),
-            has_responded: Arc::default(),
-            ca,
-        })
+        let options = connection.for_library()?;
+        let nodes = interactive::Client::new(&options, crate::note)
+            .map_err(|error| trust::unusable(&error, options.ca.as_deref()))?;
+        Ok(Self { nodes, waits: true, ca: options.ca })
     }
 
-    #[expect(clippy::indexing_slicing, reason = "`current` is always below the number of nodes")]
+    /// Returns a client that waits for a busy node, or one that gives each node a single attempt.
+    /// The second kind suits a caller that has its own loop, or can do without an answer.
+    pub(crate) fn waiting(&self, waits: bool) -> Self {
+        Self { waits, ..self.clone() }
+    }
+
     fn node(&self) -> &Endpoint {
-        &self.nodes[self.current.load(Relaxed)]
+        self.nodes.node()
     }
 
     /// The URL of the node in use, without a trailing `/`.
     pub(crate) fn url(&self) -> &str {
         self.node().url()
-    }
-
-    /// The number of nodes that it may use.
-    pub(crate) fn nodes(&self) -> usize {
-        self.nodes.len()
     }
 
     /// Sends a request and waits for the response headers. Any status other than 2xx is an error.
@@ -93,123 +69,22 @@ impl Client {
     /// Like [`Self::send`], but with a custom timeout for each node.
     pub(crate) async fn send_within(
         &self,
-        mut request: NodeRequest,
-        wait_max: Duration,
+        request: NodeRequest,
+        timeout: Duration,
     ) -> Result<Response> {
-        let sent = self.send_to_each(&mut request, wait_max).await;
-        sent.map_err(|error| match request.strong_uuid() {
-            Some(uuid) => error.with_uuid_to_repeat(uuid),
-            None => error,
-        })
-    }
-
-    /// Tries the nodes in turn, for as long as the request allows that.
-    async fn send_to_each(
-        &self,
-        request: &mut NodeRequest,
-        wait_max: Duration,
-    ) -> Result<Response> {
-        let mut doubt = None;
-        let mut nodes_left = self.nodes.len();
-        loop {
-            let node = self.current.load(Relaxed);
-            nodes_left -= 1;
-            let send = async {
-                if !request.is_for_this_node() && nodes_left > 0 {
-                    self.probe(wait_max.min(PROBE_TIMEOUT)).await?;
-                }
-                self.send_once(request, wait_max).await
-            };
-            let mut error = match send.await {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
-            if doubt.is_none() && request.take_fresh_uuid(&error) {
-                nodes_left += 1;
-                continue;
-            }
-            let moves_on = request.may_move_on(&error);
-            // A strong write in doubt is not sent again, but the next request avoids the node.
-            if moves_on || (request.strong_uuid().is_some() && error.is_in_doubt()) {
-                self.move_on_from(node);
-            }
-            // Only a decision of the voters says what became of an earlier attempt.
-            if let Some(earlier) = doubt.take()
-                && !matches!(error.status(), Some(404 | 409 | 412))
-            {
-                error = earlier;
-            }
-            if !moves_on || nodes_left == 0 {
-                return Err(error);
-            }
-            if error.is_in_doubt() {
-                doubt = Some(error);
-            }
-        }
-    }
-
-    fn move_on_from(&self, node: usize) {
-        let next = (node + 1) % self.nodes.len();
-        // Another request may have moved on already.
-        let _ = self.current.compare_exchange(node, next, Relaxed, Relaxed);
-        self.has_responded.store(false, Relaxed);
-    }
-
-    /// Checks once that the node in use responds. A frozen node still accepts connections, and a
-    /// write that it has been sent could not go to another.
-    async fn probe(&self, wait_max: Duration) -> Result {
-        if self.has_responded.load(Relaxed) {
-            return Ok(());
-        }
-        let node = self.node();
-        match node.send(node.request(Method::GET, "/health/live"), wait_max).await {
-            Err(Error::Unreachable { url, reason, .. }) => {
-                Err(CliError::transport(Error::Unreachable { url, reason, connected: false }))
-            }
-            Err(error @ Error::Tls { .. }) => Err(self.explain(error, String::new)),
-            _ => {
-                self.has_responded.store(true, Relaxed);
-                Ok(())
-            }
-        }
-    }
-
-    async fn send_once(&self, request: &NodeRequest, wait_max: Duration) -> Result<Response> {
-        let node = self.node();
-        let mut request = request.build(node);
-        if let Some(token) = &self.token {
-            request = request.header(AUTHORIZATION, token.header());
-        }
-        let response = node.send(request, wait_max).await;
-        let response = response.map_err(|error| self.explain(error, String::new));
-        let status = response.as_ref().err().map(CliError::status);
-        self.was_admitted.fetch_or(matches!(status, None | Some(Some(404 | 412))), Relaxed);
-        response
-    }
-
-    /// Returns once the node in use may be stale and another is not, and moves on to that one.
-    pub(crate) async fn leave_stale_node(&self) {
-        let health = async |node: &Endpoint| -> Option<Health> {
-            let request = node.request(Method::GET, "/health/readable");
-            let (response, mut body) = (node.send(request, PROBE_TIMEOUT).await.ok()?, Vec::new());
-            node.read(response, PROBE_TIMEOUT, &mut body).await.ok()?;
-            node.parse(&body).ok()
-        };
-        loop {
-            tokio::time::sleep(PROBE_TIMEOUT).await;
-            if self.nodes.len() > 1 && health(self.node()).await.is_some_and(|it| it.is_behind()) {
-                for (index, node) in self.nodes.iter().enumerate() {
-                    if health(node).await.is_some_and(|it| it.is_current()) {
-                        return self.current.store(index, Relaxed);
-                    }
-                }
-            }
-        }
+        let sent = self.nodes.send(self.limit(request, timeout)).await;
+        sent.map_err(|failure| self.explain_failure(*failure))
     }
 
     /// Sends a request and returns the whole response body.
     pub(crate) async fn fetch(&self, request: NodeRequest, timeout: Duration) -> Result<Vec<u8>> {
-        self.body(self.send_within(request, timeout).await?).await
+        let fetched = self.nodes.fetch(self.limit(request, timeout)).await;
+        fetched.map_err(|failure| self.explain_failure(*failure))
+    }
+
+    fn limit(&self, request: NodeRequest, timeout: Duration) -> NodeRequest {
+        let request = request.timeout(timeout);
+        if self.waits { request } else { request.retry_for(Duration::ZERO) }
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Vec<u8>> {
@@ -229,32 +104,18 @@ impl Client {
         so_far: impl FnOnce() -> String,
     ) -> Result<Option<bytes::Bytes>> {
         let chunk = self.node().chunk(response, RESPONSE_TIMEOUT).await;
-        chunk.map_err(|error| self.explain(error, so_far))
-    }
-
-    /// Reads the next chunk of a stream that has heartbeats. If it breaks, or nothing comes for
-    /// `silence_max`, the next request goes to another node.
-    pub(crate) async fn events(
-        &self,
-        response: &mut Response,
-        silence_max: Duration,
-    ) -> Result<Option<bytes::Bytes>> {
-        let node = self.current.load(Relaxed);
-        self.node().chunk(response, silence_max).await.map_err(|error| {
-            self.move_on_from(node);
-            self.explain(error, || "some events".to_owned())
-        })
+        chunk.map_err(|error| self.explain_after(error, so_far))
     }
 
     pub(crate) async fn body(&self, response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         let read = self.node().read(response, RESPONSE_TIMEOUT, &mut body).await;
-        read.map_err(|error| self.explain(error, || output::size(body.len() as u64)))?;
+        read.map_err(|error| self.explain_after(error, || output::size(body.len() as u64)))?;
         Ok(body)
     }
 
     pub(crate) fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
-        self.node().parse(body).map_err(|error| self.explain(error, String::new))
+        self.node().parse(body).map_err(|error| self.explain(error))
     }
 
     /// Like [`Self::body`], but for raw values, where truncation would otherwise go unnoticed.
@@ -299,18 +160,37 @@ impl Client {
         CliError::transport(Error::BadResponse { url, problem })
     }
 
-    /// Adds the advice for the command line. `so_far` says how much of a body has arrived.
-    fn explain(&self, error: Error, so_far: impl FnOnce() -> String) -> CliError {
+    fn explain_failure(&self, Failure { error, nodes, may_pass, uuid }: Failure) -> CliError {
+        let mut error = self.explain(error);
+        if let Some(uuid) = uuid.filter(|_| error.is_in_doubt()) {
+            error = error.with_uuid_to_repeat(uuid);
+        } else if nodes.len() > 1 && !error.is_in_doubt() {
+            let describe = |(url, error): (String, Error)| match error {
+                Error::Rejected(_) => format!("{url}: {}", self.explain(error)),
+                Error::Tls { .. } => self.explain(error).to_string(),
+                _ => error.to_string(),
+            };
+            let each: Vec<_> = nodes.into_iter().map(describe).collect();
+            error = error.context(|_| format!("no node took the request: {}", each.join(". ")));
+        }
+        if may_pass { CliError::Temporary(Box::new(error)) } else { error }
+    }
+
+    /// Like [`Self::explain`], while reading a body. `so_far` says how much of it has arrived.
+    fn explain_after(&self, error: Error, so_far: impl FnOnce() -> String) -> CliError {
+        match error {
+            Error::Cut { url, reason } => CliError::cut(url, &so_far(), reason),
+            _ => self.explain(error),
+        }
+    }
+
+    /// Adds the advice for the command line.
+    pub(crate) fn explain(&self, error: Error) -> CliError {
         let is_in_doubt = error.is_in_doubt();
         match error {
             Error::Rejected(it) => {
-                let mut read =
+                let read =
                     read_rejection(it.status, it.retry_after, it.challenge.as_deref(), it.body);
-                // A command that is under way waits for a new token in its file.
-                let can_change = self.token.as_ref().is_some_and(|it| it.can_change());
-                if it.status == 401 && can_change && self.was_admitted.load(Relaxed) {
-                    read.retry_after = Some(retry::PAUSE_MAX);
-                }
                 CliError::Rejected(Box::new(ErrorResponse { is_in_doubt, ..read }))
             }
             Error::Tls { ref url, error: ref cause } => {
@@ -318,7 +198,7 @@ impl Client {
                 let message = format!("cannot connect securely to {url}: {problem}");
                 CliError::Transport { error: error.into(), message }
             }
-            Error::Cut { url, reason } => CliError::cut(url, &so_far(), reason),
+            Error::OutcomeUnknown(cause) => self.explain(*cause),
             Error::Invalid(why) => CliError::Usage(why),
             _ => CliError::transport(error),
         }

@@ -1,14 +1,14 @@
 //! The options that say which nodes to talk to, and with which token.
 
 use std::ffi::OsString;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use clap::builder::{OsStringValueParser, TypedValueParser as _};
-use parking_lot::Mutex;
 use reqwest::header::HeaderValue;
 use rustix::fs::{Access, access};
 
 use crate::error::{CliError, Result};
+use kvs_client::Options;
 use kvs_client::transport::{self, DEFAULT_URL, socket_of};
 
 /// Where the systemd unit has its socket. The file stays while the node is stopped.
@@ -77,61 +77,45 @@ impl ClientOptions {
         Ok(Self { url, ..self.clone() })
     }
 
-    /// Finds the token. Options take precedence over environment variables.
-    pub(super) fn token(&self) -> Result<Option<Token>> {
+    /// Returns the settings of the client. Options take precedence over environment variables.
+    pub(super) fn for_library(&self) -> Result<Options> {
+        let urls = self.urls()?;
+        let has_tls = urls.iter().any(|url| url.starts_with("https:"));
+        let ca = self.ca.clone().filter(|ca| has_tls && !ca.as_os_str().is_empty());
+        let mut options = Options { url: Some(urls.join(",")), ca, ..Options::default() };
         let (text, file) = match (&self.token, &self.token_file) {
             (None, None) => (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE").map(PathBuf::from)),
             (text, file) => (text.as_ref().map(OsString::from), file.clone()),
         };
-        let (header, file) = match (text, file) {
-            (Some(text), _) => (bearer(&text.to_string_lossy())?, None),
-            (None, Some(file)) => (read_token_file(&file)?, Some(file)),
-            (None, None) => return Ok(None),
-        };
-        // A pipe can only be read once.
-        Ok(Some(Token { header: header.into(), file: file.filter(|file| file.is_file()) }))
-    }
-}
-
-/// The latest access token.
-#[derive(Debug)]
-pub(super) struct Token {
-    header: Mutex<HeaderValue>,
-    file: Option<PathBuf>,
-}
-
-impl Token {
-    pub(super) fn can_change(&self) -> bool {
-        self.file.is_some()
-    }
-
-    /// Returns the value of the `Authorization` header.
-    pub(super) fn header(&self) -> HeaderValue {
-        // The file may be empty or missing for a moment while it is replaced.
-        if let Some(Ok(header)) = self.file.as_deref().map(read_token_file) {
-            *self.header.lock() = header;
+        if let Some(text) = text {
+            options.token = Some(check_token(&text.to_string_lossy())?);
+        } else if let Some(file) = file {
+            let text = std::fs::read_to_string(&file).map_err(CliError::file("read", &file))?;
+            let token = check_token(&text)?;
+            // A pipe can only be read once.
+            if file.is_file() {
+                options.token_file = Some(file);
+            } else {
+                options.token = Some(token);
+            }
         }
-        self.header.lock().clone()
+        Ok(options)
     }
 }
 
-fn bearer(token: &str) -> Result<HeaderValue> {
-    if token.trim().is_empty() {
+fn check_token(text: &str) -> Result<String> {
+    let token = text.trim();
+    if token.is_empty() {
         return Err(CliError::usage("the token is empty; create one with `kvs token new`"));
     }
-    let mut value = HeaderValue::from_str(&format!("Bearer {}", token.trim()))
+    HeaderValue::from_str(token)
         .map_err(|_| CliError::usage("the token contains invalid characters"))?;
-    value.set_sensitive(true);
-    Ok(value)
+    Ok(token.to_owned())
 }
 
 /// Reads an environment variable, treating an empty one as unset.
 fn variable(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
-}
-
-fn read_token_file(path: &Path) -> Result<HeaderValue> {
-    bearer(&std::fs::read_to_string(path).map_err(CliError::file("read", path))?)
 }
 
 fn check_url(text: &str) -> Result<String> {

@@ -42,7 +42,6 @@ pub(super) fn read_rejection(
         status,
         code: problem.map(|problem| problem.code.into()),
         message,
-        retry_after,
         is_in_doubt: false,
         body,
     }

@@ -1,22 +1,20 @@
-//! The CAs that commands trust, and readable explanations of certificate errors.
+//! Readable explanations of certificate errors.
 
 use std::path::Path;
 
 use rustls::pki_types::UnixTime;
 use rustls::{CertificateError as Verdict, Error, InvalidMessage};
 
-use crate::error::{CliError, Result};
-use kvs_client::transport::Endpoint;
+use crate::error::CliError;
 use kvs_core::model::Timestamp;
 use kvs_runtime::certificate::files::read_certificates;
 
-/// Returns the nodes at `urls`, which must have certificates from `ca` or from the system's CAs.
-pub(super) fn endpoints(urls: &[String], ca: Option<&Path>) -> Result<Vec<Endpoint>> {
+/// Explains why the CAs in `ca`, or else the system's, could not be loaded.
+pub(super) fn unusable(error: &kvs_client::Error, ca: Option<&Path>) -> CliError {
     let advice = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
-    let ca = ca.filter(|_| urls.iter().any(|url| url.starts_with("https:")));
-    let roots = ca.map(|ca| read_certificates(ca, advice)).transpose().map_err(CliError::usage)?;
-    let all: Result<_, _> = urls.iter().map(|url| Endpoint::new(url, roots.as_deref())).collect();
-    all.map_err(|why| CliError::Usage(format!("{why}; {advice}")))
+    // This can tell what the file contains instead of a certificate.
+    let fault = ca.and_then(|ca| read_certificates(ca, advice).err());
+    fault.map_or_else(|| CliError::Usage(format!("{error}; {advice}")), CliError::usage)
 }
 
 /// Explains a TLS failure and how to fix it.

@@ -177,13 +177,10 @@ impl OwnedSwap {
                 "a manifest cannot be restored or swapped; run `kvs apply` instead".into();
             return Err(CliError::Failed { code: "forbidden", message });
         }
-        let mut request = NodeRequest::write_key(Method::POST, &wait.on(key_path("cas", key)), key)
+        let request = NodeRequest::write_key(Method::POST, &wait.on(key_path("cas", key)), key)
             .header(CONTENT_TYPE, ContentType::json().as_str())
             .uuid(self.0.uuid)
             .body(self.body()?);
-        if self.0.expected.uuid.is_some() || self.0.expected.timestamp.is_some() {
-            request = request.replacing_one_version();
-        }
         send_write(client, request, wait, verb, out).await
     }
 }

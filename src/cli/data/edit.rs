@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::Command;
 
 use reqwest::Method;
-use reqwest::header::{CONTENT_TYPE, ETAG, IF_NONE_MATCH};
+use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
 use super::write::{WaitOption, send_write, type_of, with_charset};
 use crate::client::{Client, NodeRequest, content_type, header_text, key_path};
@@ -113,7 +113,7 @@ async fn write(
     let content_type = with_charset(opened.content_type.clone().unwrap_or(fallback), &edited);
     let request = NodeRequest::write_key(Method::PUT, &(key_path("kv", key) + "?ttl=keep"), key);
     let request = match &opened.tag {
-        Some(tag) => request.if_match(tag),
+        Some(tag) => request.header(IF_MATCH, tag),
         None => request.header(IF_NONE_MATCH, "*"),
     };
     let request = request.header(CONTENT_TYPE, content_type.as_str()).body(edited);

@@ -1,27 +1,21 @@
 //! The `lock` command, which runs a program while holding a lock.
 //!
-//! A lock is a key with a short TTL. The client acquires it with a swap that expects the key to be
-//! absent, and renews it with conditional touches. If renewal keeps failing, it stops the program.
+//! The client library takes and renews the lock. If it loses the lock, this module stops the program.
 
 use std::ffi::OsString;
 use std::time::Duration;
 
 use clap::Args;
-use reqwest::Method;
 use rustix::process::Signal;
-use serde_json::json;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
-use uuid::Uuid;
+use tokio::time::{timeout, timeout_at};
 
 use super::job::{ChildJob, die_of_interrupt};
-use super::write::{WAIT_MAX, WaitOption};
-use crate::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
-use crate::client::{Client, NodeRequest, key_path};
+use crate::client::Client;
 use crate::error::{CliError, Result};
 use crate::note;
 use crate::output::Format;
 use crate::words::parse_duration;
-use kvs_client::api::{Problem, Written};
+use kvs_client::{Code, Error, Lock as Lease};
 use kvs_core::model::{Key, duration};
 use kvs_runtime::clock::Clock;
 
@@ -82,29 +76,13 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// A lock held by this client.
-///
-/// Renewal starts a third of the way into the lease. If it has not succeeded by two thirds, the
-/// remaining time is used to stop the command before another client can acquire the lock.
-struct Lease<'a> {
-    client: &'a Client,
-    args: &'a Lock,
-    clock: Clock,
-    /// The current version of the lock key.
-    uuid: Uuid,
-    /// The version that the next renewal creates.
-    next: Uuid,
-    /// A lower bound on when the lease started.
-    began: Instant,
-}
-
 pub(crate) async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
-    let (mut lease, timestamp) = Lease::take(client, args).await?;
+    let lease = take(client, args).await?;
     let key = args.key.as_str();
     if !args.key.is_strong() {
         note(&format!("one node decides the lock {key}; for the whole cluster, use strong/{key}"));
     }
-    let timestamp = timestamp.to_string();
+    let timestamp = lease.token().to_string();
     let env = [("KVS_LOCK_KEY", key), ("KVS_LOCK_TIMESTAMP", &timestamp)];
     let mut job = match ChildJob::new(&args.command, &env, format) {
         Ok(job) => job,
@@ -119,16 +97,18 @@ pub(crate) async fn lock(client: &Client, args: &Lock, format: Format) -> Result
     };
     let status = tokio::select! {
         biased;
-        why = lease.keep() => {
+        () = until_lost(&lease) => {
             job.signal(Signal::TERM);
-            if timeout_at(lease.began + args.ttl * 9 / 10, job.wait()).await.is_err() {
+            if timeout_at(lease.expires_at() - args.ttl / 10, job.wait()).await.is_err() {
                 let _ = timeout(KILL_WAIT, job.kill()).await;
             }
+            let why = lease.why_lost().map(|error| explain_loss(client, error));
+            let why = why.unwrap_or_else(|| "it could not be renewed in time".to_owned());
             return Err(lost(why, "stopped the command"));
         }
         status = job.wait() => status,
     };
-    let released = lease.release().await;
+    let released = release(client, lease, args.ttl).await;
     released.map_err(|why| lost(why, &format!("the command exited with status {status}")))?;
     if job.died_of_interrupt() {
         die_of_interrupt();
@@ -136,181 +116,60 @@ pub(crate) async fn lock(client: &Client, args: &Lock, format: Format) -> Result
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
-impl<'a> Lease<'a> {
-    /// Waits for the lock and acquires it. Also returns its timestamp, for use as a fencing token.
-    async fn take(client: &'a Client, args: &'a Lock) -> Result<(Self, u64)> {
-        let clock = Clock::system();
-        let uuid = undated_uuid(&clock);
-        let asked = clock.instant();
-        let mut lease = Self { client, args, clock: clock.clone(), uuid, next: uuid, began: asked };
-        let left =
-            || args.wait.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - asked));
-        let timed_out = || CliError::timed_out(&format!("the lock {}", args.key));
-        let mut retried = false;
-        let mut held = false;
-        let mut noted = Vec::new();
-        loop {
-            // A node limits waiting requests, so only ask to wait if the lock is known to be held.
-            let wait = held.then(|| left().min(WAIT_MAX));
-            held = false;
-            // A refusal is final, so keep a UUID only while it may stand for a lease.
-            if wait.is_some() || clock.instant() >= lease.began + args.ttl {
-                lease.uuid = undated_uuid(&clock);
-                lease.began = clock.instant();
-            }
-            let (why, pause, error) = match lease.swap(WaitOption { wait }).await {
-                Ok(timestamp) if !retried && clock.instant() < asked + args.ttl / 3 => {
-                    return Ok((lease, timestamp));
-                }
-                Ok(timestamp) => {
-                    // The response may be late or a replay, so the age of the lease is unknown.
-                    lease.began = clock.instant();
-                    let Err(why) = lease.renew().await else { return Ok((lease, timestamp)) };
-                    // Reusing the UUID would only replay these requests.
-                    lease.uuid = undated_uuid(&clock);
-                    (why, RETRY_WAIT, timed_out())
-                }
-                Err(error) if error.status() == Some(412) => {
-                    held = true;
-                    let pause = if wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
-                    ("held by another client".to_owned(), pause, timed_out())
-                }
-                Err(error) if error.is_uuid_forgotten() => {
-                    lease.uuid = undated_uuid(&clock);
-                    ("the voters have been recovered".to_owned(), RETRY_WAIT, error)
-                }
-                // The node may be busy or restarting.
-                Err(error) => match retry_after(&error, retried, RETRY_WAIT) {
-                    Some(pause) => (error.to_string(), pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
-                    None => return Err(error),
-                },
-            };
-            if !noted.contains(&why) {
-                note(&format!("waiting for the lock {}: {why}", args.key));
-                noted.push(why);
-            }
-            sleep(pause.min(left())).await;
-            if left().is_zero() {
-                return Err(error);
-            }
-            retried = true;
+async fn take(client: &Client, args: &Lock) -> Result<Lease> {
+    let taken = client.nodes.lock(&args.key, args.ttl, args.wait.unwrap_or(Duration::MAX)).await;
+    let lease = taken.map_err(|error| client.explain(error))?;
+    lease.ok_or_else(|| CliError::timed_out(&format!("the lock {}", args.key)))
+}
+
+async fn until_lost(lease: &Lease) {
+    let clock = Clock::system();
+    let mut slept = clock.slept();
+    while timeout(WAKE_POLL, lease.lost()).await.is_err() {
+        // Timers stand still while the machine is suspended, but the lease does not.
+        if clock.slept() >= slept + WAKE_POLL {
+            slept = clock.slept();
+            lease.renew_now();
         }
-    }
-
-    /// Keeps renewing the lease. Only returns, with the reason, if the lock is lost.
-    async fn keep(&mut self) -> String {
-        loop {
-            // Timers stand still while the machine is suspended, but the lease does not.
-            let (due, slept) = (self.began + self.args.ttl / 3, self.clock.slept());
-            while self.clock.instant() < due && self.clock.slept() < slept + WAKE_POLL {
-                sleep_until(due.min(self.clock.instant() + WAKE_POLL)).await;
-            }
-            if let Err(why) = self.renew().await {
-                return why;
-            }
-        }
-    }
-
-    /// Renews the lease, retrying until the deadline. The error says why the lock was lost.
-    async fn renew(&mut self) -> Result<(), String> {
-        let mut why = "it could not be renewed in time".to_owned();
-        // A retry may only replay the first attempt, so the new lease counts from that one.
-        let sent = self.clock.instant();
-        self.next = undated_uuid(&self.clock);
-        let end = self.began + self.args.ttl * 2 / 3;
-        while let Ok(touched) = timeout_at(end, self.touch()).await {
-            match touched {
-                Ok(()) => {
-                    self.uuid = self.next;
-                    self.began = sent;
-                    return Ok(());
-                }
-                Err(error) if matches!(error.status(), Some(404 | 412)) => {
-                    return Err(explain_loss(&error));
-                }
-                Err(error) => why = error.to_string(),
-            }
-            sleep_until(end.min(self.clock.instant() + self.args.ttl / 20)).await;
-        }
-        Err(why)
-    }
-
-    /// Extends the lease as version `next`, provided this client still holds the lock.
-    async fn touch(&self) -> Result {
-        let ttl = duration::format(self.args.ttl);
-        let path = key_path("touch", &self.args.key) + "?ttl=" + &ttl;
-        let request = NodeRequest::write_key(Method::POST, &path, &self.args.key);
-        let request = request.if_uuid(Some(self.uuid)).uuid(Some(self.next));
-        // Each node gets its share of the time, in case one of them hangs or is cut off.
-        let nodes = u32::try_from(self.client.nodes()).unwrap_or(u32::MAX);
-        self.client.send_within(request, self.args.ttl / 3 / nodes).await.map(drop)
-    }
-
-    /// Creates the lock key, waiting up to `wait` for it to be free. Returns the write's timestamp.
-    async fn swap(&self, wait: WaitOption) -> Result<u64> {
-        let ttl = duration::format(self.args.ttl);
-        let holder = json!({ "pid": std::process::id() });
-        let expected = json!({ "absent": true });
-        let body = json!({ "expected": expected, "data": holder, "ttl": ttl });
-        let path = wait.on(key_path("cas", &self.args.key));
-        let request = NodeRequest::write_key(Method::POST, &path, &self.args.key)
-            .uuid(Some(self.uuid))
-            .body(body.to_string());
-        let body = self.client.fetch(request, wait.timeout()).await?;
-        Ok(self.client.parse::<Written<'_>>(&body)?.timestamp.micros())
-    }
-
-    /// Releases the lock, or leaves it to expire if the node is unavailable. Fails with the reason
-    /// if the lock turns out to have been lost.
-    async fn release(&self) -> Result<(), String> {
-        let path = key_path("cas", &self.args.key);
-        let expiry = self.began + self.args.ttl;
-        let finished_in_time = self.clock.instant() < expiry;
-        let mut why = String::new();
-        // A renewal may have been in flight when the command exited.
-        for uuid in [self.uuid, self.next] {
-            let body = json!({ "expected": { "uuid": uuid }, "delete": true });
-            let request = NodeRequest::write_key(Method::POST, &path, &self.args.key)
-                .replacing_one_version()
-                .body(body.to_string());
-            match self.client.send(request).await {
-                Ok(_) => return Ok(()),
-                Err(error) if error.status() == Some(412) => why = explain_loss(&error),
-                Err(error) => {
-                    let left = duration::format(self.args.ttl);
-                    note(&format!("cannot release the lock, which expires within {left}: {error}"));
-                    return Ok(());
-                }
-            }
-        }
-        // It does no harm if the lease ran out while we were releasing it.
-        if finished_in_time && self.clock.instant() >= expiry { Ok(()) } else { Err(why) }
     }
 }
 
-/// The voters accept it whatever this machine's clock shows. If they forget it, the lock's conditions
-/// still keep a retry from harming another holder.
-fn undated_uuid(clock: &Clock) -> Uuid {
-    uuid::Builder::from_random_bytes(clock.random()).into_uuid()
+/// Releases the lock, or leaves it to expire if the node is unavailable. Fails with the reason if the
+/// lock turns out to have been lost.
+async fn release(client: &Client, lease: Lease, ttl: Duration) -> Result<(), String> {
+    let (clock, expiry) = (Clock::system(), lease.expires_at());
+    let finished_in_time = clock.instant() < expiry;
+    let Err(error) = lease.try_release().await else { return Ok(()) };
+    if error.code() != Some(Code::PreconditionFailed) {
+        let (left, error) = (duration::format(ttl), client.explain(error));
+        note(&format!("cannot release the lock, which expires within {left}: {error}"));
+        return Ok(());
+    }
+    // It does no harm if the lease ran out while we were releasing it.
+    let has_just_expired = finished_in_time && clock.instant() >= expiry;
+    if has_just_expired { Ok(()) } else { Err(explain_loss(client, error)) }
 }
 
-/// Explains why the node no longer has our version of the lock.
-fn explain_loss(error: &CliError) -> String {
-    if let CliError::Rejected(rejection) = error
-        && let Ok(problem) = serde_json::from_slice::<Problem<'_>>(&rejection.body)
-        && let Some(holder) = problem.current.flatten()
-    {
-        return format!("another client took it through node {}", holder.origin);
+/// Explains why the lock could not be renewed or released.
+fn explain_loss(client: &Client, error: Error) -> String {
+    match error {
+        Error::Rejected(rejection) if rejection.status == 412 => {
+            match rejection.problem().and_then(|problem| problem.current.flatten()) {
+                Some(holder) => format!("another client took it through node {}", holder.origin),
+                None => "it expired or another client removed it".to_owned(),
+            }
+        }
+        _ => client.explain(error).to_string(),
     }
-    "it expired or another client removed it".to_owned()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
     use std::sync::{Arc, OnceLock};
 
     use super::*;
-    use crate::tests::canned::{Canned, conflict, overloaded, response, version};
+    use crate::tests::canned::{Canned, conflict, open, overloaded, problem, response, version};
 
     fn args(ttl: u64, wait: Option<Duration>) -> Lock {
         Lock {
@@ -327,64 +186,59 @@ mod tests {
 
     #[tokio::test]
     async fn a_replayed_renewal_counts_from_the_first_attempt() {
-        let applied = Arc::new(OnceLock::new());
+        let (applied, requests) = (Arc::new(OnceLock::new()), AtomicUsize::new(0));
         let first = applied.clone();
-        let node = Canned::new(move |request| {
-            let lost =
-                request.line.contains("/touch/") && first.set(Clock::system().instant()).is_ok();
-            if lost { Vec::new() } else { written() }
+        let node = Canned::new(move |_| {
+            if requests.fetch_add(1, SeqCst) != 1 {
+                return written();
+            }
+            first.set(Clock::system().instant()).unwrap();
+            Vec::new()
+        });
+        let args = args(600, None);
+        let lease = take(&node.client(), &args).await.unwrap();
+        assert!(lease.expires_at() <= *applied.get().unwrap() + args.ttl);
+    }
+
+    #[tokio::test]
+    async fn a_renewal_after_a_suspend_finds_out_at_once_that_the_lock_is_lost() {
+        let requests = AtomicUsize::new(0);
+        let node = Canned::new(move |_| match requests.fetch_add(1, SeqCst) {
+            0 | 1 => written(),
+            2 => response("503 Service Unavailable", "", &problem("read_only", "no", "")),
+            _ => response("412 Precondition Failed", "", &conflict("null")),
         });
         let client = node.client();
-        let args = args(60, None);
-        let (mut lease, _) = Lease::take(&client, &args).await.unwrap();
-        lease.renew().await.unwrap();
-        assert!(lease.began <= *applied.get().unwrap());
+        let lease = take(&client, &args(36_000, None)).await.unwrap();
+        lease.renew_now();
+        timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
+        assert!(explain_loss(&client, lease.why_lost().unwrap()).contains("it expired"));
     }
 
     #[tokio::test]
-    async fn each_renewal_replaces_the_version_that_the_last_one_wrote() {
-        let node = Canned::new(|_| written());
-        let (client, args) = (node.client(), args(600, None));
-        let (mut lease, _) = Lease::take(&client, &args).await.unwrap();
-        for _ in 0..2 {
-            lease.renew().await.unwrap();
-        }
-        let requests = node.requests();
-        assert_eq!(requests.len(), 3);
-        for pair in requests.windows(2) {
-            let uuid = pair[0].headers.iter().find_map(|it| it.strip_prefix("idempotency-key: "));
-            assert!(pair[1].has(&format!("if-match: \"{}\"", uuid.unwrap())), "{requests:?}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_lock_that_is_granted_late_is_renewed_before_use() {
-        let node = Canned::new(|request| {
-            if request.line.contains("/cas/") {
-                std::thread::sleep(Duration::from_millis(400));
-            }
-            written()
-        });
-        Lease::take(&node.client(), &args(1, None)).await.unwrap();
-        assert!(node.requests().iter().any(|request| request.line.contains("/touch/")));
+    async fn a_local_lock_never_fails_over() {
+        let other = Canned::new(|_| written());
+        let client = open(&format!("http://127.0.0.1:1,{}", other.url));
+        assert_eq!(take(&client, &args(600, None)).await.err().unwrap().code(), "unreachable");
+        assert!(other.requests().is_empty());
     }
 
     #[tokio::test]
     async fn a_busy_node_is_not_mistaken_for_a_held_lock() {
-        let args = args(15, Some(Duration::from_millis(50)));
+        let args = args(600, Some(Duration::from_millis(50)));
         let full =
             Canned::new(
                 |request| if request.line.contains("wait=") { overloaded() } else { written() },
             );
-        Lease::take(&full.client(), &args).await.unwrap();
+        assert!(take(&full.client(), &args).await.is_ok());
         let busy = Canned::new(|_| overloaded()).client();
-        assert_eq!(Lease::take(&busy, &args).await.err().unwrap().code(), "overloaded");
+        assert_eq!(take(&busy, &args).await.err().unwrap().code(), "overloaded");
     }
 
     #[tokio::test]
     async fn immediate_rejections_are_retried_with_a_pause() {
         let node = Canned::new(|_| response("412 Precondition Failed", "", &conflict("null")));
-        assert!(Lease::take(&node.client(), &args(15, Some(RETRY_WAIT * 2))).await.is_err());
-        assert!(node.requests().len() <= 3);
+        assert!(take(&node.client(), &args(15, Some(Duration::from_millis(200)))).await.is_err());
+        assert!(node.requests().len() <= 4);
     }
 }

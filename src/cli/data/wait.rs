@@ -8,12 +8,14 @@ use tokio::time::sleep;
 use uuid::Uuid;
 
 use super::write::{WAIT_MAX, WaitOption, parse_uuid};
-use crate::client::retry::{PAUSE_MAX, RETRY_WAIT, retry_after};
 use crate::client::{Client, NodeRequest, key_path};
 use crate::error::{CliError, Result};
 use crate::words::parse_duration;
 use kvs_core::model::Key;
 use kvs_runtime::clock::Clock;
+
+/// The pause between two requests.
+const PAUSE: Duration = Duration::from_millis(100);
 
 const AFTER_HELP: &str = "\
 Examples:
@@ -49,7 +51,8 @@ pub(crate) async fn wait(client: &Client, args: &WaitFor) -> Result {
     };
     let clock = Clock::system();
     let began = clock.instant();
-    let mut reached = false;
+    // A retry by the client would ask the node to wait for the whole time again.
+    let client = client.waiting(false);
     let left = || args.most.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - began));
     let mut unmet = false;
     loop {
@@ -64,21 +67,18 @@ pub(crate) async fn wait(client: &Client, args: &WaitFor) -> Result {
             Err(error) if error.status() == Some(404) && known.is_some() => return Ok(()),
             Err(error) if matches!(error.status(), Some(304 | 404)) => {
                 unmet = true;
-                let pause = if wait.wait.is_some() { RETRY_WAIT } else { Duration::ZERO };
+                let pause = if wait.wait.is_some() { PAUSE } else { Duration::ZERO };
                 (pause, CliError::timed_out(&format!("key {} to {goal}", args.key)))
             }
             // The node may be busy or restarting.
-            Err(error) => match retry_after(&error, reached, RETRY_WAIT) {
-                Some(pause) => (pause.clamp(RETRY_WAIT, PAUSE_MAX), error),
-                None => return Err(error),
-            },
+            Err(error) if error.may_pass() => (5 * PAUSE, error),
+            Err(error) => return Err(error),
             Ok(_) => return Ok(()),
         };
         sleep(pause.min(left())).await;
         if left().is_zero() {
             return Err(error);
         }
-        reached = true;
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
     #[tokio::test]
     async fn waiting_pauses_between_requests_and_reports_a_busy_node() {
         let key = Key::parse("k").unwrap();
-        let most = Some(RETRY_WAIT * 2);
+        let most = Some(PAUSE * 2);
         let args = WaitFor { key, exists: true, absent: false, changed: None, most };
         let hasty = Canned::new(|_| response("404 Not Found", "", ""));
         assert_eq!(wait(&hasty.client(), &args).await.unwrap_err().code(), "time_is_over");

@@ -184,8 +184,12 @@ impl GivenValue {
         }
         let own = self.own_type();
         // The type is only a default, so it is not worth asking the voters.
-        let query = if key.is_strong() { "?consistency=local" } else { "" };
-        let mut stored = stored_type(client, &(key_path("kv", key) + query)).await;
+        let mut stored = if key.is_strong() {
+            let own_copy = key_path("kv", key) + "?consistency=local";
+            stored_type(&client.waiting(false), &own_copy).await
+        } else {
+            stored_type(client, &key_path("kv", key)).await
+        };
         // A member that is catching up has no copy to offer, but takes strong writes.
         if key.is_strong() && stored.as_ref().is_err_and(|error| error.code() == "syncing") {
             stored = stored_type(client, &key_path("kv", key)).await;
@@ -228,9 +232,10 @@ pub(crate) fn with_charset(content_type: ContentType, value: &[u8]) -> ContentTy
 
 /// Returns the type of the value at `path`, or `None` if there is no value.
 async fn stored_type(client: &Client, path: &str) -> Result<Option<ContentType>> {
-    let mut response = client.send(NodeRequest::head(path)).await;
-    if response.as_ref().is_err_and(|e| !matches!(e.status(), None | Some(401 | 403 | 404))) {
-        // A HEAD response has no body to explain the error.
+    let mut response = client.waiting(false).send(NodeRequest::head(path)).await;
+    let is_final = |error: &CliError| matches!(error.status(), None | Some(401 | 403 | 404));
+    if response.as_ref().is_err_and(|error| error.may_pass() || !is_final(error)) {
+        // A HEAD response has no body to explain the error, so only the GET waits for the node.
         response = client.send(NodeRequest::get(path)).await;
     }
     match response {

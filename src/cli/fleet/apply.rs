@@ -186,8 +186,8 @@ async fn send(
     let prefix = &args.prefix;
     let mut wanted = read_tree(args)?;
     let head = add_manifest(args, &mut wanted)?;
-    let stored = with_retries(false, async || read_keys(client, prefix).await).await?;
-    let old_head = with_retries(true, async || read_head(client, prefix).await).await?;
+    let stored = read_keys(client, prefix).await?;
+    let old_head = read_head(client, prefix).await?;
     check_overlap(client, prefix, &stored.keys).await?;
     let old: BTreeMap<_, _> = stored.keys.iter().map(|key| (&key.name, key)).collect();
     let names: BTreeSet<_> = old.keys().copied().chain(wanted.keys()).collect();
@@ -261,8 +261,7 @@ async fn send(
 
 async fn has_failed(client: &Client, prefix: &Prefix) -> Result<bool> {
     let path = prefix_path("rollout", prefix);
-    let Rollout { sites, .. } =
-        client.parse(&with_retries(true, async || client.get(&path).await).await?)?;
+    let Rollout { sites, .. } = client.parse(&client.get(&path).await?)?;
     Ok(sites.iter().any(|site| site.state == "failed"))
 }
 
@@ -449,8 +448,8 @@ async fn show(
         out.styled("1", &printable(&format!("{change:<8} {name}{remark}")))?;
         if let Some((old, new)) = old.zip(*new).filter(|_| !pair.has_value() && !is_private) {
             let key = key_of(prefix, name.as_str())?;
-            let before = with_retries(true, async || read_file(client, &key, &old.hash).await);
-            show_diff(&before.await?.ok_or_else(|| raced(prefix))?, &new.bytes, out)?;
+            let before = read_file(client, &key, &old.hash).await?;
+            show_diff(&before.ok_or_else(|| raced(prefix))?, &new.bytes, out)?;
         }
     }
     out.flush()
@@ -557,7 +556,7 @@ async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result<
         }
         _ => format!("{error}; it was applied either wholly or not at all, so run it again"),
     };
-    let response = with_retries(true, send).await.map_err(|error| error.context(explain))?;
+    let response = with_retries(send).await.map_err(|error| error.context(explain))?;
     let TxnOutcome { succeeded, results, .. } = client.parse(&response)?;
     if !succeeded {
         return Err(raced(prefix));

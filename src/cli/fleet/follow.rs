@@ -18,7 +18,6 @@ use super::versions::{Files, Versions, WantedFile, first_altered};
 use super::{
     failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_head, read_keys,
 };
-use crate::client::retry::with_retries;
 use crate::client::{Client, ClientOptions, NodeRequest, header_text, prefix_path};
 use crate::error::{CliError, Result};
 use crate::note;
@@ -162,7 +161,7 @@ pub(crate) async fn follow(
     let connection = &ClientOptions { url: Some(urls.join(",")), ..connection.clone() };
     let client = Client::open(connection)?;
     if !args.once {
-        return keep_following(connection, client, args, out).await;
+        return keep_following(connection, client.waiting(false), args, out).await;
     }
     let versions = Versions::open(&args.dir, args.trust())?.ok_or_else(|| in_use(&args.dir))?;
     let mut follower = Follower::start(args, client, versions, out).await;
@@ -221,7 +220,7 @@ async fn keep_following(
                     if report_refusal(&client, &args.prefix, &mut reporter, &error).await.is_err()
                         && let Ok(reopened) = Client::open(connection)
                     {
-                        client = reopened;
+                        client = reopened.waiting(false);
                     }
                     sleep(RETRY_MIN).await;
                 };
@@ -347,7 +346,7 @@ impl<'a> Follower<'a> {
                 self.tag = None;
                 // The token or the CA may have been replaced.
                 if let Ok(reopened) = Client::open(connection) {
-                    self.client = reopened;
+                    self.client = reopened.waiting(false);
                 }
             }
         }
@@ -548,11 +547,12 @@ impl<'a> Follower<'a> {
             let _ = self.send_report().await;
         }
         let Self { args, client, versions, .. } = self;
+        // A busy node must not make the whole download start again.
+        let client = client.waiting(true);
         versions.prune();
         for (name, file) in versions.draft(files)? {
             let key = key_of(&args.prefix, name.as_str())?;
-            let bytes =
-                with_retries(false, async || read_file(client, &key, &file.hash).await).await?;
+            let bytes = read_file(&client, &key, &file.hash).await?;
             versions.add(
                 &name,
                 &file,

@@ -8,7 +8,6 @@ use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use super::{failure, not_applied, parse_prefix};
-use crate::client::retry::{retry_after, with_retries};
 use crate::client::{Client, prefix_path};
 use crate::error::{CliError, Result};
 use crate::note;
@@ -82,7 +81,7 @@ pub(super) async fn judge(
 ) -> Result {
     let rollout = Rollout::default();
     let mut watch = Watch { client, prefix, gate, awaited, rollout, trouble: None };
-    let first = with_retries(false, async || watch.read().await).await?;
+    let first = watch.read(client).await?;
     watch.take(first)?;
     if let Some(most) = gate.wait {
         timeout(most, watch.wait(out.is_json())).await.unwrap_or(Ok(()))?;
@@ -106,8 +105,8 @@ struct Watch<'a> {
 }
 
 impl Watch<'_> {
-    async fn read(&self) -> Result<Rollout> {
-        self.client.parse(&self.client.get(&prefix_path("rollout", self.prefix)).await?)
+    async fn read(&self, client: &Client) -> Result<Rollout> {
+        client.parse(&client.get(&prefix_path("rollout", self.prefix)).await?)
     }
 
     /// Keeps a response, unless its node has yet to get the apply.
@@ -173,9 +172,9 @@ impl Watch<'_> {
             bar.set_message(line);
             sleep(pause).await;
             let began = clock.instant();
-            match self.read().await {
+            match self.read(&self.client.waiting(false)).await {
                 Ok(next) => self.take(next)?,
-                Err(error) if retry_after(&error, true, POLL).is_some() => {
+                Err(error) if error.may_pass() => {
                     self.trouble = Some(error);
                 }
                 Err(error) => return Err(error),

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use reqwest::Method;
-use reqwest::header::{IF_MATCH, IF_NONE_MATCH};
+use reqwest::header::{CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH};
 use serde_json::{Value as Json, json};
 use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
@@ -19,7 +19,7 @@ use crate::lock::Lock;
 use crate::mirror::Mirror;
 use crate::nodes::Nodes;
 use crate::options::Options;
-use crate::retry::{Kind, Request};
+use crate::request::{Kind, Request};
 use crate::transport::{key_path, prefix_path, query_value};
 use crate::turns::Turns;
 use crate::txn::{Outcome, Txn};
@@ -60,7 +60,7 @@ pub struct ListOptions {
 impl Client {
     /// Creates a client, without connecting to a node yet.
     pub fn new(options: &Options) -> Result<Self> {
-        Ok(Self { nodes: Arc::new(Nodes::new(options)?), turns: Arc::default() })
+        Ok(Self { nodes: Arc::new(Nodes::new(options, None)?), turns: Arc::default() })
     }
 
     /// Creates a client with [`Options::from_env`].
@@ -89,9 +89,8 @@ impl Client {
         let (key, value) = (parse_key(key)?, value.into());
         let query = ttl.map(|ttl| format!("?ttl={}", duration::format(ttl)));
         let path = key_path("kv", &key) + &query.unwrap_or_default();
-        let mut request = Request::new(Method::PUT, path, Kind::Write, key.is_strong());
-        request.body = Some((value.content_type, value.bytes));
-        self.write(&key, request).await
+        let request = Request::new(Method::PUT, path, Kind::Write, key.is_strong());
+        self.write(&key, request.header(CONTENT_TYPE, value.content_type).body(value.bytes)).await
     }
 
     /// Deletes `key` if it exists.
@@ -191,8 +190,10 @@ impl Client {
                 ttl.filter(|_| !exists).map(|ttl| format!("?ttl={}", duration::format(ttl)));
             let route = key_path("kv", &key) + &query.unwrap_or_default();
             let mut request = self.request(Method::PATCH, route, Kind::Conditional, &key);
-            request.body = Some((content_type.to_owned(), patch.to_string().into()));
-            request.condition = ttl.map(|_| if exists { IF_MATCH } else { IF_NONE_MATCH });
+            request = request.header(CONTENT_TYPE, content_type).body(patch.to_string());
+            if ttl.is_some() {
+                request = request.header(if exists { IF_MATCH } else { IF_NONE_MATCH }, "*");
+            }
             let error = match self.nodes.send::<Written<'_>>(request).await {
                 Ok(reply) => {
                     self.nodes.seen.remember(&key, reply.seen.as_deref());

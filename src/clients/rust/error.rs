@@ -3,6 +3,8 @@
 use std::fmt;
 use std::time::Duration;
 
+use uuid::Uuid;
+
 use crate::api::Problem;
 use crate::api::code::Code;
 
@@ -11,7 +13,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why a call has failed. A failed write of a [`Client`](crate::Client) has had no effect, unless
 /// the error is [`Self::OutcomeUnknown`].
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant explains its fields")]
 pub enum Error {
@@ -107,7 +109,12 @@ impl Error {
         if let Self::Rejected(rejection) = self { rejection.problem() } else { None }
     }
 
-    fn status(&self) -> Option<u16> {
+    /// The uuid that the voters offer in place of one whose date they have refused.
+    pub(crate) fn fresh_uuid(&self) -> Option<Uuid> {
+        self.problem()?.fresh_uuid
+    }
+
+    pub(crate) fn status(&self) -> Option<u16> {
         match self {
             Self::Rejected(rejection) => Some(rejection.status),
             Self::NotANode { status, .. } => Some(*status),

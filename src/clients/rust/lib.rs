@@ -6,6 +6,7 @@
 //!
 //! - [`Client`] reads, writes, swaps, watches and locks. It retries wherever that is safe.
 //! - [`api`] has the JSON types and error codes of every route.
+//! - [`interactive`] is the client of the `kvs` command, which sends raw requests.
 //! - [`transport`] sends a single request to any route.
 
 #![expect(clippy::disallowed_methods, reason = "the simulator never runs a client")]
@@ -13,10 +14,12 @@
 pub mod api;
 mod client;
 mod error;
+pub mod interactive;
 mod lock;
 mod mirror;
 mod nodes;
 mod options;
+mod request;
 mod retry;
 mod seen;
 pub mod transport;

@@ -4,13 +4,15 @@
 //! requests, waits for the result of the last request, and releases the lock if the caller no
 //! longer wants it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value as Json, json};
 use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use uuid::Uuid;
@@ -19,7 +21,8 @@ use crate::api::Written;
 use crate::api::code::Code;
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
-use crate::retry::{Kind, PAUSE, Request};
+use crate::request::{Kind, Request};
+use crate::retry::PAUSE;
 use crate::transport::key_path;
 use kvs_core::model::{Key, Timestamp, duration};
 
@@ -48,6 +51,10 @@ struct Lease {
     ttl: Duration,
     /// The key's value while this client holds it.
     holder: String,
+    /// Starts a renewal before it is due.
+    renew_now: Notify,
+    /// Why the current renewal has not succeeded.
+    renewal_error: Mutex<Option<Error>>,
 }
 
 impl Lock {
@@ -62,10 +69,7 @@ impl Lock {
             let why = format!("only a lock under strong/ holds on all nodes; use strong/{key}");
             return Err(Error::Invalid(why));
         }
-        if ttl < TTL_MIN {
-            return Err(Error::invalid("`ttl` must be at least 1 s, so that it can be renewed"));
-        }
-        let lease = Arc::new(Lease { nodes, key, ttl, holder: Uuid::now_v7().to_string() });
+        let lease = Lease::new(nodes, key, ttl)?;
         let (caller, mut outcome) = oneshot::channel();
         let task = tokio::spawn(async move {
             let lock = lease.wait(timeout, || caller.is_closed()).await;
@@ -87,6 +91,17 @@ impl Lock {
         Ok(None)
     }
 
+    /// Also accepts a local key. The process may exit as soon as this returns, so no request is left
+    /// to a background task.
+    pub(crate) async fn acquire_any(
+        nodes: Arc<Nodes>,
+        key: Key,
+        ttl: Duration,
+        timeout: Duration,
+    ) -> Result<Option<Self>> {
+        Lease::new(nodes, key, ttl)?.wait(timeout, || false).await
+    }
+
     /// The fencing token, which is greater than that of any earlier holder.
     #[must_use]
     pub fn token(&self) -> u64 {
@@ -106,16 +121,45 @@ impl Lock {
         while held_until.changed().await.is_ok() {}
     }
 
+    /// The earliest time at which the lease can expire, and another client can take the lock.
+    #[must_use]
+    pub fn expires_at(&self) -> Instant {
+        *self.held_until.borrow() + self.lease.ttl / 3
+    }
+
+    /// Says why the lock was lost. Returns `None` if it is held, or if no attempt to renew it has
+    /// ended in time.
+    #[must_use]
+    pub fn why_lost(&self) -> Option<Error> {
+        self.lease.renewal_error.lock().clone().filter(|_| !self.is_held())
+    }
+
+    /// Starts a renewal at once. Call this after the machine has been suspended, because timers
+    /// stand still during a suspend, but the lease does not.
+    pub fn renew_now(&self) {
+        self.lease.renew_now.notify_one();
+    }
+
     /// Releases the lock. If no node answers, the lock expires after its TTL instead.
     ///
     /// # Errors
     /// [`Error::LockLost`] if the lock was lost before this call.
-    pub async fn release(mut self) -> Result<()> {
-        let was_held = self.is_held();
+    pub async fn release(self) -> Result<()> {
+        let (was_held, key) = (self.is_held(), self.lease.key.to_string());
+        let was_gone = self.try_release().await.is_err_and(|it| it.is(Code::PreconditionFailed));
+        if was_held && !was_gone { Ok(()) } else { Err(Error::LockLost(key)) }
+    }
+
+    /// Like [`Self::release`], but returns the outcome of the request that deletes the key.
+    ///
+    /// # Errors
+    /// [`Code::PreconditionFailed`] if the key no longer names this holder. After any other error,
+    /// the lock expires after its TTL.
+    pub async fn try_release(mut self) -> Result<()> {
         self.task.abort();
-        let was_ours = self.lease.clone().release().await;
+        let released = self.lease.clone().release().await;
         self.is_released = true;
-        if was_held && was_ours { Ok(()) } else { Err(Error::LockLost(self.lease.key.to_string())) }
+        released
     }
 }
 
@@ -129,39 +173,72 @@ impl Drop for Lock {
 }
 
 impl Lease {
+    fn new(nodes: Arc<Nodes>, key: Key, ttl: Duration) -> Result<Arc<Self>> {
+        if ttl < TTL_MIN {
+            return Err(Error::invalid("`ttl` must be at least 1 s, so that it can be renewed"));
+        }
+        let holder = Uuid::now_v7().to_string();
+        let (renew_now, renewal_error) = (Notify::new(), Mutex::new(None));
+        Ok(Arc::new(Self { nodes, key, ttl, holder, renew_now, renewal_error }))
+    }
+
     /// Returns `None` once the time is up or the caller is gone.
     async fn wait(
         self: Arc<Self>,
         timeout: Duration,
         is_abandoned: impl Fn() -> bool,
     ) -> Result<Option<Lock>> {
-        let (began, mut may_hold) = (Instant::now(), false);
+        let (began, is_interactive) = (Instant::now(), self.nodes.is_interactive());
+        let (mut may_hold, mut is_taken) = (false, false);
+        let mut noted = BTreeSet::new();
         let ended = loop {
-            let wait = timeout.saturating_sub(began.elapsed()).min(WAIT_MAX);
+            // The user should hear at once that the lock is taken.
+            let most = if is_interactive && !is_taken { Duration::ZERO } else { WAIT_MAX };
+            let (sent, wait) = (Instant::now(), timeout.saturating_sub(began.elapsed()).min(most));
             let attempt = async {
                 may_hold = self.create(wait, timeout).await?;
                 if may_hold { self.begin().await } else { Ok(None) }
             };
-            match attempt.await {
-                Ok(None) => {}
+            let (why, pause_until, outcome) = match attempt.await {
+                // A node that is stopping ends a wait early.
+                Ok(None) => ("held by another client".to_owned(), sent + wait.min(PAUSE), Ok(None)),
                 Ok(lock) => return Ok(lock),
                 Err(error) => {
                     may_hold |= error.is_in_doubt();
-                    if timeout.is_zero() || !(error.is_in_doubt() || self.nodes.may_pass(&error)) {
+                    if timeout.is_zero() || !self.outlasts(&error) {
                         break Err(error);
                     }
                     tracing::warn!("still waiting for the lock {}: {error}", self.key);
-                    sleep(5 * PAUSE).await;
+                    (error.to_string(), Instant::now() + 5 * PAUSE, Err(error))
                 }
+            };
+            is_taken = outcome.is_ok() && !may_hold;
+            if let Some(note) = self.nodes.note
+                && (is_taken || outcome.is_err())
+                && noted.insert(why.clone())
+            {
+                note(&format!("waiting for the lock {}: {why}", self.key));
             }
+            sleep_until(pause_until).await;
             if is_abandoned() || began.elapsed() >= timeout {
-                break Ok(None);
+                break if is_interactive { outcome } else { Ok(None) };
             }
         };
         if may_hold {
-            self.release().await;
+            let _ = self.release().await;
         }
         ended
+    }
+
+    /// Whether to try again. Every request names the holder, so it is safe to repeat one in doubt.
+    fn outlasts(&self, error: &Error) -> bool {
+        match error {
+            // At a terminal, this is more likely a wrong URL than an outage.
+            Error::OutcomeUnknown(cause) if self.nodes.is_interactive() => {
+                self.nodes.answered().is_some() || !matches!(**cause, Error::NotANode { .. })
+            }
+            _ => error.is_in_doubt() || self.nodes.may_pass(error),
+        }
     }
 
     /// Returns whether the key now names this holder.
@@ -172,6 +249,10 @@ impl Lease {
             // A frozen node must not use up the whole wait.
             let silence = self.nodes.timeout.min(self.share_of(timeout).max(WAIT_MAX));
             request.timeout = Some(silence.saturating_add(wait));
+        }
+        if self.nodes.is_interactive() {
+            // The health check finds a frozen node. Only the caller's loop knows when to give up.
+            request = request.timeout(self.nodes.timeout + wait).retry_for(Duration::ZERO);
         }
         let Err(error) = self.swap(request).await else { return Ok(true) };
         let problem = error.problem().filter(|_| error.is(Code::PreconditionFailed));
@@ -197,11 +278,10 @@ impl Lease {
     /// Renews the lease until that fails.
     async fn keep(self: Arc<Self>, mut began: Instant, held_until: watch::Sender<Instant>) {
         loop {
-            sleep_until(began + self.ttl / 3).await;
+            let _ = timeout_at(began + self.ttl / 3, self.renew_now.notified()).await;
             let (sent, end) = (Instant::now(), began + self.ttl * 2 / 3);
-            let renewed = timeout_at(end, self.swap_within(self.ttl / 3, &self.renewal())).await;
             // A process that was paused may get here late.
-            if !matches!(renewed, Ok(Ok(_))) || Instant::now() >= end {
+            if timeout_at(end, self.renew()).await != Ok(true) || Instant::now() >= end {
                 return;
             }
             began = sent;
@@ -209,11 +289,23 @@ impl Lease {
         }
     }
 
-    /// Returns false if the lock was gone.
-    async fn release(self: Arc<Self>) -> bool {
+    /// Returns false after a permanent error.
+    async fn renew(&self) -> bool {
+        loop {
+            let error = self.swap_within(self.ttl / 3, &self.renewal()).await.err();
+            self.renewal_error.lock().clone_from(&error);
+            match error {
+                // A node in `read_only` mode may be back to normal in time.
+                Some(error) if self.outlasts(&error) || error.is_temporary() => sleep(PAUSE).await,
+                error => return error.is_none(),
+            }
+        }
+    }
+
+    async fn release(self: Arc<Self>) -> Result<()> {
         let body = json!({ "expected": { "text": self.holder }, "delete": true });
         let limit = (self.ttl / 3).min(self.nodes.retry_for.max(self.nodes.timeout));
-        !self.swap_within(limit, &body).await.is_err_and(|it| it.is(Code::PreconditionFailed))
+        self.swap_within(limit, &body).await.map(drop)
     }
 
     fn write(&self, expected: &Json) -> Json {
@@ -225,12 +317,16 @@ impl Lease {
     }
 
     fn request(&self, body: &Json) -> Request {
-        Request::new(Method::POST, key_path("cas", &self.key), Kind::Conditional, true).json(body)
+        let (path, is_strong) = (key_path("cas", &self.key), self.key.is_strong());
+        let request = Request::new(Method::POST, path, Kind::Conditional, is_strong).json(body);
+        // Another node would grant a local lock a second time.
+        Request { is_pinned: !is_strong, ..request }
     }
 
     /// Each node gets its share of the time, in case one of them hangs.
     fn share_of(&self, time: Duration) -> Duration {
-        time / u32::try_from(self.nodes.count()).unwrap_or(u32::MAX)
+        let nodes = if self.key.is_strong() { self.nodes.count() } else { 1 };
+        time / u32::try_from(nodes).unwrap_or(u32::MAX)
     }
 
     async fn swap_within(&self, limit: Duration, body: &Json) -> Result<Timestamp> {

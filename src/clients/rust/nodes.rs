@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use reqwest::{Method, RequestBuilder};
+use reqwest::{Method, RequestBuilder, Response};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
@@ -37,6 +37,12 @@ pub(crate) struct Nodes {
     strong: AtomicUsize,
     is_local_suspected: AtomicBool,
     prober: Mutex<Option<JoinHandle<()>>>,
+    /// Only an [interactive](crate::interactive) client has this. It shows a message to the user.
+    pub(crate) note: Option<fn(&str)>,
+    /// The node that has answered last, or `usize::MAX` until one has.
+    answered: AtomicUsize,
+    /// Whether a node has accepted the token for any request.
+    was_admitted: AtomicBool,
     pub(crate) token: Token,
     pub(crate) seen: SeenWrites,
     pub(crate) timeout: Duration,
@@ -44,7 +50,7 @@ pub(crate) struct Nodes {
 }
 
 impl Nodes {
-    pub(crate) fn new(options: &Options) -> Result<Self> {
+    pub(crate) fn new(options: &Options, note: Option<fn(&str)>) -> Result<Self> {
         if options.timeout.is_zero() {
             return Err(Error::invalid("`timeout` must be more than zero"));
         }
@@ -62,11 +68,23 @@ impl Nodes {
             strong: AtomicUsize::new(0),
             is_local_suspected: AtomicBool::new(false),
             prober: Mutex::new(None),
+            note,
+            answered: AtomicUsize::new(usize::MAX),
+            was_admitted: AtomicBool::new(false),
             token: Token::new(options)?,
             seen: SeenWrites::default(),
             timeout: options.timeout,
             retry_for: options.retry_for,
         })
+    }
+
+    pub(crate) fn is_interactive(&self) -> bool {
+        self.note.is_some()
+    }
+
+    /// The node that has answered last, if any has.
+    pub(crate) fn answered(&self) -> Option<usize> {
+        Some(self.answered.load(Relaxed)).filter(|node| *node < self.count())
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -101,10 +119,28 @@ impl Nodes {
         }
     }
 
+    /// Sends a request to one node, and remembers whether the node has answered.
+    pub(crate) async fn ask(
+        &self,
+        node: usize,
+        request: RequestBuilder,
+        timeout: Duration,
+    ) -> Result<Response> {
+        let response = self.endpoint(node).send(request, timeout).await;
+        let status = match &response {
+            Ok(response) => response.status().as_u16(),
+            Err(Error::Rejected(rejection)) => rejection.status,
+            Err(_) => return response,
+        };
+        self.answered.store(node, Relaxed);
+        self.was_admitted.fetch_or(matches!(status, ..400 | 404 | 412), Relaxed);
+        response
+    }
+
     /// Sends new calls to the next node, unless another call has moved them already.
     pub(crate) fn leave(self: &Arc<Self>, node: usize, is_strong: bool) {
         let _ = self.strong.compare_exchange(node, self.after(node), Relaxed, Relaxed);
-        if !is_strong {
+        if !is_strong || self.is_interactive() {
             let _ = self.local.compare_exchange(node, self.after(node), Relaxed, Relaxed);
         }
         self.start_probing();
@@ -120,6 +156,7 @@ impl Nodes {
     fn start_probing(self: &Arc<Self>) {
         let mut prober = self.prober.lock();
         if self.count() > 1
+            && !self.is_interactive()
             && prober.as_ref().is_none_or(JoinHandle::is_finished)
             && let Ok(runtime) = Handle::try_current()
         {
@@ -160,9 +197,20 @@ impl Nodes {
 
     /// Whether a watch, or a wait for a lock, should outlast this error.
     pub(crate) fn may_pass(&self, error: &Error) -> bool {
-        error.is_temporary()
-            || matches!(error, Error::NotANode { .. })
-            || (error.is(Code::Unauthenticated) && self.token.can_change())
+        if !self.is_interactive() {
+            return error.is_temporary()
+                || matches!(error, Error::NotANode { .. })
+                || (error.is(Code::Unauthenticated) && self.token.can_change());
+        }
+        match error {
+            Error::Rejected(it) if it.status == 401 => {
+                self.token.can_change() && self.was_admitted.load(Relaxed)
+            }
+            // The voters offer a fresh uuid if they have forgotten this one, which is final.
+            Error::Rejected(_) if error.is(Code::OutcomeUnknown) => error.fresh_uuid().is_none(),
+            Error::Rejected(it) => it.retry_after.is_some(),
+            _ => error.is_temporary() && self.answered().is_some(),
+        }
     }
 
     /// Returns the node to which a watch on `node` should move, which may be the same one.
@@ -206,7 +254,9 @@ impl Nodes {
     pub(crate) async fn health(&self, node: usize, timeout: Duration) -> Result<Health> {
         let (endpoint, mut body) = (self.endpoint(node), Vec::new());
         let request = self.begin(node, Method::GET, "/health/readable").await;
-        endpoint.read(endpoint.send(request, timeout).await?, timeout, &mut body).await?;
+        let response = endpoint.send(request, timeout).await?;
+        self.answered.store(node, Relaxed);
+        endpoint.read(response, timeout, &mut body).await?;
         endpoint.parse(&body)
     }
 }

@@ -60,7 +60,11 @@ impl Options {
     pub(crate) fn roots(&self) -> Result<Option<Vec<CertificateDer<'static>>>> {
         let Some(ca) = &self.ca else { return Ok(None) };
         let roots = CertificateDer::pem_file_iter(ca).and_then(Iterator::collect);
-        roots.map(Some).map_err(|why| unreadable(ca, why))
+        let roots: Vec<_> = roots.map_err(|why| unreadable(ca, why))?;
+        if roots.is_empty() {
+            return Err(Error::Invalid(format!("{} contains no certificate", ca.display())));
+        }
+        Ok(Some(roots))
     }
 }
 

@@ -2,12 +2,11 @@
 //! effect. The clients in the other languages follow the same rules, which `tests/models/retries`
 //! checks.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use reqwest::Method;
-use reqwest::header::{CONTENT_TYPE, HeaderName};
+use reqwest::Response;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -15,76 +14,55 @@ use uuid::Uuid;
 use crate::api::code::Code;
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
-use crate::seen::Tokens;
-use crate::transport::{KVS_SEEN, header};
+use crate::request::{Kind, Request};
+use crate::transport::{Endpoint, KVS_SEEN, header};
 
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
-/// Buffers hide the progress of an upload, so a body gets the time that it needs at this rate.
-const UPLOAD_BYTES_PER_SECOND: u32 = 10_000;
+/// How long an interactive client gives a node to show that it is alive.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Kind {
-    Read,
-    /// A put or a delete, which has no condition that could pass twice.
-    Write,
-    /// Any other write. If its key is local, only the node that got it knows whether it has run.
-    Conditional,
+/// The part of a response that must arrive for an attempt to succeed.
+pub(crate) trait Body: Sized {
+    fn read(
+        endpoint: &Endpoint,
+        response: Response,
+        timeout: Duration,
+    ) -> impl Future<Output = Result<Self>> + Send;
 }
 
-pub(crate) struct Request {
-    pub(crate) method: Method,
-    pub(crate) path: String,
-    pub(crate) kind: Kind,
-    pub(crate) is_strong: bool,
-    /// The content type and the bytes.
-    pub(crate) body: Option<(String, Bytes)>,
-    /// The writes that the node must have.
-    pub(crate) seen: Tokens,
-    /// A header whose value is `*`.
-    pub(crate) condition: Option<HeaderName>,
-    /// These two replace the client's settings.
-    pub(crate) timeout: Option<Duration>,
-    pub(crate) retry_for: Option<Duration>,
+impl Body for Response {
+    async fn read(_: &Endpoint, response: Response, _: Duration) -> Result<Self> {
+        Ok(response)
+    }
 }
 
-impl Request {
-    pub(crate) fn new(method: Method, path: String, kind: Kind, is_strong: bool) -> Self {
-        let (seen, timeout, retry_for) = (Tokens::default(), None, None);
-        Self {
-            method,
-            path,
-            kind,
-            is_strong,
-            body: None,
-            seen,
-            condition: None,
-            timeout,
-            retry_for,
-        }
+impl Body for Vec<u8> {
+    async fn read(endpoint: &Endpoint, response: Response, timeout: Duration) -> Result<Self> {
+        let mut body = Self::new();
+        endpoint.read(response, timeout, &mut body).await?;
+        Ok(body)
     }
+}
 
-    pub(crate) fn json(self, body: &serde_json::Value) -> Self {
-        Self { body: Some(("application/json".to_owned(), body.to_string().into())), ..self }
-    }
+/// A JSON body, and the `Kvs-Seen` header.
+struct Parsed<T>(T, Option<String>);
 
-    pub(crate) fn after(self, seen: Tokens) -> Self {
-        Self { seen, ..self }
+impl<T: DeserializeOwned> Body for Parsed<T> {
+    async fn read(endpoint: &Endpoint, response: Response, timeout: Duration) -> Result<Self> {
+        let seen = header(&response, KVS_SEEN).map(str::to_owned);
+        let body = <Vec<u8> as Body>::read(endpoint, response, timeout).await?;
+        Ok(Self(endpoint.parse(&body)?, seen))
     }
+}
 
-    fn upload_time(&self) -> Duration {
-        let bytes = self.body.as_ref().map_or(0, |(_, bytes)| bytes.len());
-        Duration::from_secs(bytes as u64) / UPLOAD_BYTES_PER_SECOND
-    }
-
-    /// Whether `error` also tells that the earlier attempts had no effect that is still wanted.
-    fn is_settled_by(&self, error: &Error) -> bool {
-        match error.code() {
-            Some(Code::KeyNotFound) => true,
-            // The voters give every attempt the same one of these answers.
-            Some(Code::PreconditionFailed | Code::PatchFailed | Code::NotJson) => self.is_strong,
-            _ => false,
-        }
-    }
+/// What is known about a request that the client has given up on.
+pub(crate) struct Failed {
+    pub(crate) error: Error,
+    /// The error of the first attempt that may have taken effect, unless `error` settles that.
+    pub(crate) doubt: Option<Error>,
+    /// The latest error of each node. Empty if `error` is a final answer.
+    pub(crate) errors: BTreeMap<usize, Error>,
+    pub(crate) uuid: Option<Uuid>,
 }
 
 pub(crate) struct Reply<T> {
@@ -110,43 +88,77 @@ impl Drop for Unfinished<'_> {
 }
 
 impl Nodes {
-    /// Repeats a request until a node answers, as far as that is safe.
+    /// Like [`Self::retry`], for a response in JSON.
     pub(crate) async fn send<T: DeserializeOwned>(
         self: &Arc<Self>,
         request: Request,
     ) -> Result<Reply<T>> {
-        let Request { kind, is_strong, .. } = request;
-        let began = Instant::now();
+        let Failed { error, doubt, .. } = match self.retry(&request).await {
+            Ok((Parsed(body, seen), was_in_doubt)) => {
+                return Ok(Reply { body: Ok(body), seen, was_in_doubt });
+            }
+            Err(failed) => *failed,
+        };
+        if let Error::Rejected(rejection) = &error
+            && error.is(Code::AlreadyStored)
+        {
+            let seen = rejection.seen.clone();
+            return Ok(Reply { body: Err(error), seen, was_in_doubt: true });
+        }
+        Err(if doubt.is_some() { Error::OutcomeUnknown(Box::new(error)) } else { error })
+    }
+
+    /// Repeats a request until a node answers, as far as that is safe. Also returns whether an
+    /// earlier attempt may have taken effect.
+    pub(crate) async fn retry<B: Body>(
+        self: &Arc<Self>,
+        request: &Request,
+    ) -> Result<(B, bool), Box<Failed>> {
+        let Request { kind, is_strong, is_pinned, .. } = *request;
+        let (began, is_interactive) = (Instant::now(), self.is_interactive());
+        let has_own_uuid =
+            request.uuid.is_none() && matches!(kind, Kind::Write | Kind::Conditional);
         // The date in this kind of uuid lets the voters refuse a retry that they have forgotten.
-        let mut uuid = (kind != Kind::Read).then(Uuid::now_v7);
+        let mut uuid = has_own_uuid.then(Uuid::now_v7).or(request.uuid);
         let mut node = if is_strong { self.strong() } else { self.local() };
-        let (mut in_doubt, mut is_redated) = (false, false);
-        let error = loop {
+        let choices = if is_pinned { 1 } else { self.count() };
+        let (mut doubt, mut errors) = (None, BTreeMap::new());
+        let (mut failures, mut is_redated) = (0, false);
+        let mut error = loop {
+            // The last node to get its turn may be slow, because no other node is left to try.
+            let has_alternative = choices > 1 && failures + 1 != choices;
+            let needs_check = is_interactive && has_alternative && self.answered() != Some(node);
             let unfinished = Unfinished { nodes: self, node, is_strong };
-            let attempt = self.attempt(node, &request, uuid, in_doubt).await;
+            let attempt = self.attempt(node, request, uuid, doubt.is_some(), needs_check).await;
             std::mem::forget(unfinished);
             let error = match attempt {
-                Ok(reply) => return Ok(reply),
+                Ok(body) => return Ok((body, doubt.is_some())),
                 Err(error) => error,
             };
-            if let Error::Rejected(rejection) = &error
-                && error.is(Code::AlreadyStored)
-            {
-                let seen = rejection.seen.clone();
-                return Ok(Reply { body: Err(error), seen, was_in_doubt: true });
-            }
-            let is_over = began.elapsed() >= request.retry_for.unwrap_or(self.retry_for);
-            let fresh_uuid = error.problem().and_then(|problem| problem.fresh_uuid);
-            if fresh_uuid.is_some() && !in_doubt && !(is_over && is_redated) {
+            let is_late = began.elapsed() >= request.retry_for.unwrap_or(self.retry_for);
+            let fresh_uuid = error.fresh_uuid().filter(|_| has_own_uuid);
+            if fresh_uuid.is_some() && doubt.is_none() && !(is_late && is_redated) {
                 (uuid, is_redated) = (fresh_uuid, true);
                 continue;
             }
-            in_doubt |= kind != Kind::Read && error.is_in_doubt();
-            if !error.is_temporary() {
+            if kind != Kind::Read && error.is_in_doubt() {
+                doubt.get_or_insert_with(|| error.clone());
+            }
+            let awaits_token =
+                is_interactive && error.status() == Some(401) && self.may_pass(&error);
+            if !error.is_temporary() && !awaits_token {
+                errors.clear();
                 break error;
             }
-            if in_doubt && kind == Kind::Conditional && !is_strong {
-                if is_over {
+            failures += 1;
+            errors.insert(node, error.clone());
+            let is_first_round = is_interactive && failures < choices;
+            let is_hopeless = is_interactive && !errors.values().any(|it| self.may_pass(it));
+            let is_over = !is_first_round && (is_late || is_hopeless);
+            if doubt.is_some() && kind == Kind::Once {
+                break error;
+            } else if doubt.is_some() && kind == Kind::Conditional && !is_strong {
+                if is_over && !is_pinned {
                     self.leave(node, false);
                 } else {
                     self.suspect(node, false);
@@ -155,7 +167,7 @@ impl Nodes {
                 if matches!(error, Error::NotANode { .. }) {
                     break error;
                 }
-            } else if !error.is_busy() {
+            } else if !(is_pinned || awaits_token || error.is_busy()) {
                 // A node that lacks one of our writes is still right for the other keys.
                 if !error.is(Code::NotSeenYet) {
                     self.leave(node, is_strong);
@@ -165,25 +177,34 @@ impl Nodes {
             if is_over {
                 break error;
             }
-            sleep(PAUSE).await;
+            if !is_first_round {
+                sleep(PAUSE).await;
+            }
         };
-        if in_doubt && !request.is_settled_by(&error) {
-            return Err(Error::OutcomeUnknown(Box::new(error)));
+        let doubt = doubt.filter(|_| !request.is_settled_by(&error));
+        // A dead host must not get the blame for the nodes that are running.
+        if is_interactive
+            && let Some(answer) = errors.values().find(|it| matches!(it, Error::Rejected(_)))
+        {
+            error = answer.clone();
         }
-        Err(error)
+        Err(Box::new(Failed { error, doubt, errors, uuid }))
     }
 
-    async fn attempt<T: DeserializeOwned>(
+    async fn attempt<B: Body>(
         &self,
         node: usize,
         request: &Request,
         uuid: Option<Uuid>,
         in_doubt: bool,
-    ) -> Result<Reply<T>> {
+        needs_check: bool,
+    ) -> Result<B> {
         let (endpoint, timeout) = (self.endpoint(node), request.timeout.unwrap_or(self.timeout));
-        // A frozen node would otherwise look like a slow upload.
-        if request.upload_time() > timeout
-            && let Err(Error::Unreachable { url, reason, .. }) = self.health(node, timeout).await
+        // A frozen node still accepts connections, and would otherwise look like a slow upload.
+        let check_timeout = if needs_check { timeout.min(CHECK_TIMEOUT) } else { timeout };
+        if (needs_check || request.upload_time() > timeout)
+            && let Err(Error::Unreachable { url, reason, .. }) =
+                self.health(node, check_timeout).await
         {
             return Err(Error::Unreachable { url, reason, connected: false });
         }
@@ -197,22 +218,20 @@ impl Nodes {
         if let Some(tokens) = request.seen.header() {
             built = built.header(KVS_SEEN, tokens);
         }
-        if let Some(name) = &request.condition {
-            built = built.header(name, "*");
+        for (name, value) in &request.headers {
+            built = built.header(name, value);
         }
-        if let Some((content_type, bytes)) = &request.body {
-            built = built.header(CONTENT_TYPE, content_type).body(bytes.clone());
+        if let Some(bytes) = &request.body {
+            built = built.body(bytes.clone());
         }
-        let response = endpoint.send(built, timeout.saturating_add(request.upload_time())).await;
+        let response = self.ask(node, built, timeout.saturating_add(request.upload_time())).await;
         let response = response.map_err(|error| match &error {
-            Error::Rejected(it) if it.code.is_none() && it.problem().is_none() => {
+            // Only a raw request, such as a HEAD, can get an error that has no body.
+            Error::Rejected(it) if !self.is_interactive() && it.problem().is_none() => {
                 Error::Cut { url: endpoint.url().to_owned(), reason: error.to_string() }
             }
             _ => error,
         })?;
-        let seen = header(&response, KVS_SEEN).map(str::to_owned);
-        let mut body = Vec::new();
-        endpoint.read(response, timeout, &mut body).await?;
-        Ok(Reply { body: Ok(endpoint.parse(&body)?), seen, was_in_doubt: in_doubt })
+        B::read(endpoint, response, timeout).await
     }
 }

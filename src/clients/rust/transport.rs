@@ -243,7 +243,7 @@ impl Endpoint {
 }
 
 /// One Server-Sent Event of `/watch` (HTML standard, section 9.2).
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     /// The position from which a watch can resume.
     pub id: String,

@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 use crate::api::{TxnOutcome, TxnResult};
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
-use crate::retry::{Kind, Request};
+use crate::request::{Kind, Request};
 use crate::value::{Current, Expected, Fields, Value, Version, parse_key};
 use kvs_core::model::{Key, duration};
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use reqwest::Method;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
@@ -16,6 +16,9 @@ use crate::retry::PAUSE;
 use crate::transport::{Event, EventParser, Markers, prefix_path};
 use crate::value::{Value, Version};
 use kvs_core::model::Prefix;
+
+/// How many changes a watch reads ahead of its caller, apart from the current values.
+const READ_AHEAD: u32 = 16;
 
 /// What a [`Watch`] yields.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,23 +50,44 @@ pub(crate) enum Purpose {
     Mirror,
 }
 
+/// Makes an item of an event, unless the caller has no use for the event.
+type Parse<T> = fn(&Event) -> serde_json::Result<Option<T>>;
+
+/// An item for the caller, and its share of [`READ_AHEAD`].
+type Message<T> = (Result<T>, Option<OwnedSemaphorePermit>);
+
 /// The changes under a prefix, in the order in which a node has stored them. Dropping the watch
 /// closes its connection.
+///
+/// A node hangs up on a slow reader, and a list of the current values cannot be resumed. So the watch
+/// reads that list without waiting for its caller, and keeps the unread values in memory.
 #[derive(Debug)]
-pub struct Watch {
-    messages: mpsc::Receiver<Result<Change>>,
+pub struct Watch<T = Change> {
+    messages: mpsc::UnboundedReceiver<Message<T>>,
     pub(crate) node: LiveNode,
     task: JoinHandle<()>,
 }
 
 impl Watch {
-    /// Returns once a node has answered.
     pub(crate) async fn start(
         nodes: Arc<Nodes>,
         prefix: &Prefix,
         purpose: Purpose,
     ) -> Result<Self> {
-        let (sender, messages) = mpsc::channel(16);
+        Self::resume(nodes, prefix, purpose, None, change).await
+    }
+}
+
+impl<T: Send + 'static> Watch<T> {
+    /// Returns once a node has answered.
+    pub(crate) async fn resume(
+        nodes: Arc<Nodes>,
+        prefix: &Prefix,
+        purpose: Purpose,
+        position: Option<String>,
+        parse: Parse<T>,
+    ) -> Result<Self> {
+        let (sender, messages) = mpsc::unbounded_channel();
         let (answered, has_answered) = oneshot::channel();
         let node = LiveNode::default();
         let mut stream = Stream {
@@ -75,15 +99,18 @@ impl Watch {
             ),
             purpose,
             node: node.clone(),
-            position: String::new(),
-            markers: Markers::new(purpose == Purpose::Values),
+            markers: Markers::new(purpose == Purpose::Values && position.is_none()),
+            position: position.unwrap_or_default(),
             answered: Some(answered),
             has_started: false,
+            is_interrupted: false,
+            parse,
+            room: Arc::new(Semaphore::new(READ_AHEAD as usize)),
             sender,
         };
         let task = tokio::spawn(async move {
             let error = stream.follow().await;
-            let _ = stream.sender.send(Err(error)).await;
+            let _ = stream.sender.send((Err(error), None));
         });
         let mut watch = Self { messages, node, task };
         if has_answered.await.is_err() {
@@ -97,19 +124,19 @@ impl Watch {
     /// # Errors
     /// Fails after a permanent error, such as an expired token. If the token comes from a file, the
     /// watch waits for a new token instead.
-    pub async fn next(&mut self) -> Result<Change> {
+    pub async fn next(&mut self) -> Result<T> {
         let stopped = || Error::invalid("the watch has stopped after an earlier error");
-        self.messages.recv().await.ok_or_else(stopped)?
+        self.messages.recv().await.ok_or_else(stopped)?.0
     }
 }
 
-impl Drop for Watch {
+impl<T> Drop for Watch<T> {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-struct Stream {
+struct Stream<T> {
     nodes: Arc<Nodes>,
     path: String,
     purpose: Purpose,
@@ -120,13 +147,18 @@ struct Stream {
     answered: Option<oneshot::Sender<()>>,
     /// Until the call that has created the stream returns, it gives up like any other call.
     has_started: bool,
-    sender: mpsc::Sender<Result<Change>>,
+    /// Whether the user has been told of the current outage.
+    is_interrupted: bool,
+    parse: Parse<T>,
+    room: Arc<Semaphore>,
+    sender: mpsc::UnboundedSender<Message<T>>,
 }
 
-impl Stream {
+impl<T> Stream<T> {
     async fn follow(&mut self) -> Error {
         let (nodes, began) = (self.nodes.clone(), Instant::now());
         let mut node = nodes.best_for_watch(nodes.local()).await;
+        let mut failures = 0;
         loop {
             let error = tokio::select! {
                 biased;
@@ -137,9 +169,19 @@ impl Stream {
                 Err(error) = self.read(node) => error,
             };
             let has_worked = self.node.lock().take().is_some();
-            let is_new = began.elapsed() < nodes.retry_for;
-            if !(self.has_started && nodes.may_pass(&error) || is_new && error.is_temporary()) {
+            failures += 1;
+            let (is_new, may_wait) = if nodes.is_interactive() {
+                (failures < nodes.count(), true)
+            } else {
+                (began.elapsed() < nodes.retry_for, self.has_started)
+            };
+            let is_waiting = may_wait && nodes.may_pass(&error);
+            if !(is_waiting || is_new && error.is_temporary()) {
                 return error;
+            }
+            if let Some(note) = nodes.note.filter(|_| is_waiting && !self.is_interrupted) {
+                note(&format!("watch interrupted, reconnecting: {error}"));
+                self.is_interrupted = true;
             }
             if !error.is_temporary() {
                 tracing::warn!("a kvs watch is interrupted: {error}");
@@ -157,8 +199,8 @@ impl Stream {
         let timeout = self.nodes.timeout.max(WATCH_SILENCE_MAX);
         let request = self.nodes.begin(node, Method::GET, &self.path).await;
         let request = request.header("last-event-id", &self.position);
-        let mut response = endpoint.send(request, timeout).await?;
-        let mut parser = EventParser::default();
+        let mut response = self.nodes.ask(node, request, timeout).await?;
+        let (mut parser, mut is_listing) = (EventParser::default(), false);
         while let Some(chunk) = endpoint.chunk(&mut response, timeout).await? {
             for event in parser.push(&chunk).map_err(|why| endpoint.bad_response(why))? {
                 let (is_ready, is_mirror) =
@@ -167,13 +209,23 @@ impl Stream {
                     *self.node.lock() = Some(node);
                 }
                 self.has_started |= is_ready || !is_mirror;
+                self.is_interrupted = false;
                 if let Some(answered) = self.answered.take() {
                     let _ = answered.send(());
                 }
-                let change =
-                    change(&event).map_err(|why| endpoint.bad_response(&why.to_string()))?;
-                if let Some(change) = change.filter(|_| is_mirror || self.markers.shows(&event)) {
-                    let _ = self.sender.send(Ok(change)).await;
+                let is_reset = event.name == "reset" && self.purpose == Purpose::Values;
+                is_listing = is_reset || is_listing && !is_ready;
+                let item =
+                    (self.parse)(&event).map_err(|why| endpoint.bad_response(&why.to_string()))?;
+                if let Some(item) = item.filter(|_| is_mirror || self.markers.shows(&event)) {
+                    let share = match (is_reset, is_listing) {
+                        // Lists must not pile up, so a new one waits for the caller to catch up.
+                        (true, _) => READ_AHEAD,
+                        (false, true) => 0,
+                        (false, false) => 1,
+                    };
+                    let permit = self.room.clone().acquire_many_owned(share).await.ok();
+                    let _ = self.sender.send((Ok(item), permit));
                 }
                 self.position = event.id;
             }

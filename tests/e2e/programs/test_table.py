@@ -214,7 +214,8 @@ def fails_once(scene, call, kind, fault, then):
     # A client must find out what happened if it can, and must not guess if it cannot.
     has_rival = fault == "request lost, rival writes"
     if is_cli:
-        cannot_know = fault != "refused" and not (is_strong and call == "cas")
+        # It does not look for strong keys in a transaction, and so never repeats one.
+        cannot_know = fault != "refused" and (is_pinned or call == "txn")
     else:
         cannot_know = fault != "refused" and is_pinned and (is_gone or has_rival)
     assert "result" in answer or (cannot_know and answer == UNKNOWN), answer
@@ -670,7 +671,7 @@ def table(language):
     if language != "cli":
         # This case waits for a lock to expire, so it starts first.
         yield (a_holder_that_is_cut_off_stops_before_the_next_begins,)
-    if language in ("go", "javascript"):
+    if language in ("go", "javascript", "rust", "cli"):
         yield a_slow_reader_gets_each_value_once_and_then_the_changes, "at the start"
         yield a_slow_reader_gets_each_value_once_and_then_the_changes, "after a reset"
     for fault, calls in FAULTS.items():

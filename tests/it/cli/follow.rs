@@ -142,7 +142,8 @@ async fn lock_runs_one_command_at_a_time_and_renews_its_lease() {
     let mut holder = start(&node, &["lock", "m", "--ttl", "30s", "--", "sh", "-c", &script]);
     eventually(SOON, "it is renewed", async || {
         let history = node.client.get("/history/m").await.json();
-        ensure(history["revisions"][0]["touched"].as_u64() >= Some(1), || history.to_string())
+        // Taking the lock has made two revisions.
+        ensure(history["revisions"][2].is_object(), || history.to_string())
     })
     .await;
     std::fs::write(&done, "").unwrap();

@@ -101,6 +101,22 @@ async fn a_holder_on_another_node_is_reported_even_before_the_first_renewal() {
 }
 
 #[tokio::test]
+async fn a_lock_excludes_those_of_earlier_releases() {
+    let node = lone_node().await;
+    // The command of 0.4.0 names its process, and the libraries name their holder in text.
+    for holder in [r#""data":{"pid":7}"#, r#""text":"another""#] {
+        let take = format!(r#"{{"expected":{{"absent":true}},{holder},"ttl":"1h"}}"#);
+        let mut child = hold(&node, "strong/l", "5m", "echo started; cat").await;
+        node.client.post("/cas/strong/l", take.clone()).await.expect(412);
+        drop(child.stdin.take());
+        assert_eq!(ended(child).await.0, Some(0));
+        node.client.post("/cas/strong/l", take.clone()).await.expect(200);
+        on(&node, &["lock", "strong/l", "--wait", "100ms", "--", "true"]).expect(1);
+        node.client.delete("/kv/strong/l").await.expect(200);
+    }
+}
+
+#[tokio::test]
 async fn the_command_can_read_the_terminal_and_gives_it_back() {
     let node = lone_node().await;
     let lock = "$KVS lock strong/l --ttl 5m -- sh -c 'read a </dev/tty; echo got $a'";

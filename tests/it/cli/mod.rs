@@ -9,6 +9,7 @@ mod follow;
 mod import_changed;
 mod lock;
 mod mistakes;
+mod outages;
 mod refused_starts;
 mod strangers;
 mod usability;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use reqwest::header::{ETAG, HeaderName};
+use reqwest::header::{ETAG, HeaderName, IF_MATCH};
 use reqwest::{Method, Response};
 
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_text, key_path};
@@ -82,7 +82,7 @@ pub(super) async fn touch(
 ) -> Result<bool> {
     let query = ttl.map_or_else(|| "?ttl=none".to_owned(), TtlOption::query);
     let path = key_path("touch", &record.key) + &query;
-    let request = NodeRequest::write_key(Method::POST, &path, &record.key).if_match(etag);
+    let request = NodeRequest::write_key(Method::POST, &path, &record.key).header(IF_MATCH, etag);
     match client.fetch(request, RESPONSE_TIMEOUT).await {
         Ok(_) => Ok(true),
         // The value has changed since it was read, or the node has conditional writes turned off.

@@ -185,11 +185,6 @@ impl ImportTally {
         }
     }
 
-    /// Whether the node has responded to any request.
-    fn has_reached_node(&self) -> bool {
-        self.stored + self.kept > 0
-    }
-
     fn skip(&mut self, reason: String) {
         self.skipped += 1;
         if self.reasons.len() < SKIPPED_LINES_MAX {
@@ -226,7 +221,7 @@ async fn dry_run(
         }
         if args.changed {
             let compare = async || changed::compare(client, &record).await;
-            match with_retries(tally.has_reached_node(), compare).await {
+            match with_retries(compare).await {
                 Ok(Mismatch::Lifetime(_) | Mismatch::Value) => {}
                 result => {
                     tally.add(place, result.map(|_| ImportOutcome::Kept));
@@ -260,7 +255,6 @@ async fn store_all(
             && let Some((place, record)) = next.take_if(|(_, record)| has_room(&in_flight, record))
         {
             let key = record.key.clone();
-            let reached = tally.has_reached_node();
             in_flight.insert(key.clone(), record.value.len());
             writes.push(async move {
                 // A retry stores the same value. But under strong/, it could undo a swap that has
@@ -269,7 +263,7 @@ async fn store_all(
                     Err(error) if key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
                     stored => stored.map(Ok),
                 };
-                let outcome = with_retries(reached, attempt).await.flatten();
+                let outcome = with_retries(attempt).await.flatten();
                 (key, place, outcome)
             });
         }

@@ -1,0 +1,176 @@
+//! A request, and what decides whether it may be repeated or sent to another node.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use reqwest::Method;
+use reqwest::header::{CONTENT_TYPE, HeaderName, IF_MATCH};
+use uuid::Uuid;
+
+use crate::api::code::Code;
+use crate::error::Error;
+use crate::seen::Tokens;
+use kvs_core::model::Key;
+
+/// Buffers hide the progress of an upload, so a body gets the time that it needs at this rate.
+const UPLOAD_BYTES_PER_SECOND: u32 = 10_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Kind {
+    Read,
+    /// A put or a delete, which has no condition that could pass twice.
+    Write,
+    /// Any other write. If its key is local, only the node that got it knows whether it has run.
+    Conditional,
+    /// A write that is never sent again once it may have taken effect.
+    Once,
+}
+
+/// A request to any route. Its path must already be encoded, and may include a query string.
+#[must_use]
+pub struct Request {
+    pub(crate) method: Method,
+    pub(crate) path: String,
+    pub(crate) kind: Kind,
+    pub(crate) is_strong: bool,
+    /// Whether only the node in use may get the request.
+    pub(crate) is_pinned: bool,
+    pub(crate) headers: Vec<(HeaderName, String)>,
+    pub(crate) body: Option<Bytes>,
+    /// The caller's idempotency key.
+    pub(crate) uuid: Option<Uuid>,
+    /// The writes that the node must have.
+    pub(crate) seen: Tokens,
+    /// These two replace the client's settings.
+    pub(crate) timeout: Option<Duration>,
+    pub(crate) retry_for: Option<Duration>,
+}
+
+impl Request {
+    pub(crate) fn new(method: Method, path: String, kind: Kind, is_strong: bool) -> Self {
+        Self {
+            method,
+            path,
+            kind,
+            is_strong,
+            is_pinned: false,
+            headers: Vec::new(),
+            body: None,
+            uuid: None,
+            seen: Tokens::default(),
+            timeout: None,
+            retry_for: None,
+        }
+    }
+
+    /// A read that any node can answer.
+    pub fn get(path: &str) -> Self {
+        Self::new(Method::GET, path.to_owned(), Kind::Read, false)
+    }
+
+    /// Like [`Self::get`], but only asks for the headers.
+    pub fn head(path: &str) -> Self {
+        Self::new(Method::HEAD, path.to_owned(), Kind::Read, false)
+    }
+
+    /// A request about the node in use, such as a change of mode. It gets a single attempt.
+    pub fn for_this_node(method: Method, path: &str) -> Self {
+        Self { is_pinned: true, ..Self::write(method, path) }.retry_for(Duration::ZERO)
+    }
+
+    /// A write that any node can take. It is never sent again once it may have taken effect.
+    pub fn write(method: Method, path: &str) -> Self {
+        Self::new(method, path.to_owned(), Kind::Once, false)
+    }
+
+    /// A write of one key. For a local key, this is the same as [`Self::write`]. A write of a strong
+    /// key gets a uuid by which the voters recognize a retry, so it can be repeated on any node.
+    pub fn write_key(method: Method, path: &str, key: &Key) -> Self {
+        let kind = if key.is_strong() { Kind::Conditional } else { Kind::Once };
+        Self::new(method, path.to_owned(), kind, key.is_strong())
+    }
+
+    /// Adds a header.
+    pub fn header(mut self, name: HeaderName, value: impl Into<String>) -> Self {
+        self.headers.push((name, value.into()));
+        self
+    }
+
+    /// Sets the body.
+    pub fn body(self, body: impl Into<Bytes>) -> Self {
+        Self { body: Some(body.into()), ..self }
+    }
+
+    /// Sets the write's idempotency key, if one is given. A local write then never fails over,
+    /// because it may be the retry of a write that only one node remembers.
+    pub fn uuid(mut self, uuid: Option<Uuid>) -> Self {
+        let Some(uuid) = uuid else { return self };
+        self.uuid = Some(uuid);
+        self.is_pinned |= !self.is_strong;
+        // A uuid without a date looks new to voters that have forgotten it.
+        if uuid.get_version_num() != 7 {
+            self.kind = Kind::Once;
+        }
+        self
+    }
+
+    /// Makes the request depend on a version, if one is given.
+    pub fn if_uuid(self, uuid: Option<Uuid>) -> Self {
+        match uuid {
+            Some(uuid) => self.header(IF_MATCH, format!("\"{uuid}\"")),
+            None => self,
+        }
+    }
+
+    /// Sets how long a node may be silent, instead of [`Options::timeout`](crate::Options::timeout).
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self }
+    }
+
+    /// Sets how long to keep retrying, instead of [`Options::retry_for`](crate::Options::retry_for).
+    pub fn retry_for(self, retry_for: Duration) -> Self {
+        Self { retry_for: Some(retry_for), ..self }
+    }
+
+    pub(crate) fn json(self, body: &serde_json::Value) -> Self {
+        self.header(CONTENT_TYPE, "application/json").body(body.to_string())
+    }
+
+    pub(crate) fn after(self, seen: Tokens) -> Self {
+        Self { seen, ..self }
+    }
+
+    pub(crate) fn upload_time(&self) -> Duration {
+        let bytes = self.body.as_ref().map_or(0, Bytes::len);
+        Duration::from_secs(bytes as u64) / UPLOAD_BYTES_PER_SECOND
+    }
+
+    /// Whether `error` also tells that the earlier attempts had no effect that is still wanted.
+    pub(crate) fn is_settled_by(&self, error: &Error) -> bool {
+        match error.code() {
+            Some(Code::KeyNotFound) => true,
+            // The voters give every attempt the same one of these answers.
+            Some(Code::PreconditionFailed | Code::PatchFailed | Code::NotJson) => self.is_strong,
+            _ => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_is_repeated_only_if_it_cannot_count_twice() {
+        let rules = |key, uuid| {
+            let put = Request::write_key(Method::PUT, "/", &Key::parse(key).unwrap()).uuid(uuid);
+            (put.kind, put.is_pinned)
+        };
+        let (dated, undated) = (Some(Uuid::now_v7()), Some(Uuid::nil()));
+        assert_eq!(rules("strong", None), (Kind::Once, false));
+        assert_eq!(rules("a", dated), (Kind::Once, true));
+        assert_eq!(rules("strong/n", None), (Kind::Conditional, false));
+        assert_eq!(rules("strong/n", dated), (Kind::Conditional, false));
+        assert_eq!(rules("strong/n", undated), (Kind::Once, false));
+    }
+}
