@@ -38,8 +38,16 @@ const PAGE_KEYS_MAX: usize = 1000;
 /// are *local*: each node decides their swaps alone, so two nodes can both accept a swap of the
 /// same version.
 ///
+/// # Common errors
+/// A call retries temporary failures for [`Options::retry_for`], and then returns the last error,
+/// such as [`Error::Unreachable`]. Any call can also fail with:
+///
+/// - [`Error::Invalid`] if a key or prefix is malformed.
+/// - [`Error::Rejected`] if a node refuses the request, for example with [`Code::Forbidden`]. Use
+///   [`Error::code`] to get the reason.
+///
 /// A write may have taken effect if it fails with [`Error::OutcomeUnknown`], or if you drop its
-/// future.
+/// future. After any other error, the write has had no effect.
 #[derive(Clone)]
 pub struct Client {
     nodes: Arc<Nodes>,
@@ -56,30 +64,46 @@ pub struct ListOptions {
     pub quorum: bool,
 }
 
-#[expect(clippy::missing_errors_doc, reason = "all calls can fail in the same ways")]
 impl Client {
     /// Creates a client, without connecting to a node yet.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if an option is invalid, or names a file that cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
         Ok(Self { nodes: Arc::new(Nodes::new(options, None)?), turns: Arc::default() })
     }
 
     /// Creates a client with [`Options::from_env`].
+    ///
+    /// # Errors
+    /// As [`Self::new`].
     pub fn from_env() -> Result<Self> {
         Self::new(&Options::from_env())
     }
 
     /// Returns the value of `key`, if it has one.
+    ///
+    /// # Errors
+    /// A missing key is not an error, so only the [common errors](Self#common-errors).
     pub async fn get(&self, key: &str) -> Result<Option<Value>> {
         Ok(self.read(key).await?.map(|entry| entry.value))
     }
 
     /// Returns the value of `key` with its version and its expiry, if it has a value.
+    ///
+    /// # Errors
+    /// As [`Self::get`].
     pub async fn read(&self, key: &str) -> Result<Option<Entry>> {
         self.read_within(key, None).await
     }
 
     /// Stores a value, which expires after `ttl` if that is given. Returns the new version, or
     /// `None` if the write succeeded but its first response was lost.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] if the write may have taken effect, and the
+    /// [common errors](Self#common-errors). A value above the node's limit gets
+    /// [`Code::ValueTooLarge`].
     pub async fn put(
         &self,
         key: &str,
@@ -94,19 +118,33 @@ impl Client {
     }
 
     /// Deletes `key` if it exists.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] if the write may have taken effect, and the
+    /// [common errors](Self#common-errors). A missing key is not an error.
     pub async fn delete(&self, key: &str) -> Result<()> {
         let key = parse_key(key)?;
         let request = self.request(Method::DELETE, key_path("kv", &key), Kind::Write, &key);
         if_found(self.write(&key, request).await).map(drop)
     }
 
-    /// Deletes `key` if it is as `expected`.
+    /// Deletes `key` if it is as `expected`. Returns [`Swap::Won`], or [`Swap::Lost`] with the
+    /// key's current state.
+    ///
+    /// # Errors
+    /// As [`Self::cas`].
     pub async fn delete_if(&self, key: &str, expected: impl Into<Expected>) -> Result<Swap> {
         let deleted = self.swap(key, "", &expected.into(), [("delete", true.into())].into()).await;
         self.outcome(key, if_found(deleted).map(Option::flatten)).await
     }
 
-    /// Stores a value if `key` is as `expected`.
+    /// Stores a value if `key` is as `expected`, for example at the [`Version`] that [`Self::read`]
+    /// has returned. The value expires after `ttl`, or never if `ttl` is `None`. Returns
+    /// [`Swap::Won`] with the new version, or [`Swap::Lost`] with the key's current state.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] if the write may have taken effect, and the
+    /// [common errors](Self#common-errors). A key that is not as `expected` is not an error.
     pub async fn cas(
         &self,
         key: &str,
@@ -118,11 +156,16 @@ impl Client {
         self.outcome(key, self.swap(key, "", &expected.into(), change).await).await
     }
 
-    /// Replaces the value with `change(value)`, and returns the new value. If this creates the key,
-    /// the key expires after `ttl`. An existing key keeps its expiry.
+    /// Replaces the value with `change(value)`, and returns the new value. `change` gets `None` if
+    /// the key does not exist. If this creates the key, the key expires after `ttl`. An existing key
+    /// keeps its expiry.
     ///
     /// The updates of one key by this client and its clones take turns. `change` runs again if
     /// another client writes first, but only one result is stored.
+    ///
+    /// # Errors
+    /// Any error that `change` returns, in which case nothing is written. [`Error::UpdateTimeout`]
+    /// if this client's earlier updates of `key` take too long. Otherwise as [`Self::cas`].
     pub async fn update(
         &self,
         key: &str,
@@ -157,6 +200,10 @@ impl Client {
 
     /// Adds `by` to a JSON integer, and returns the sum. An existing key keeps its expiry. A missing
     /// key counts from zero, and expires after `ttl`.
+    ///
+    /// # Errors
+    /// As [`Self::patch`]. [`Error::OutcomeUnknown`] also if the increment has counted, but the sum
+    /// was lost or does not fit in 64 bits.
     pub async fn increment(&self, key: &str, by: i64, ttl: Option<Duration>) -> Result<i64> {
         let sum =
             self.patch(key, json!([{ "op": "increment", "path": "", "by": by }]), ttl).await?;
@@ -171,6 +218,11 @@ impl Client {
     /// object, and expires after `ttl`.
     ///
     /// Returns the new value, or `None` if it exceeds 64 KiB or the first response was lost.
+    ///
+    /// # Errors
+    /// [`Code::NotJson`] if the stored value is not JSON, [`Code::PatchFailed`] if an operation
+    /// cannot be applied, and [`Code::PreconditionFailed`] if a `test` operation fails. Otherwise
+    /// as [`Self::put`].
     pub async fn patch(
         &self,
         key: &str,
@@ -213,6 +265,10 @@ impl Client {
 
     /// Makes `key` expire `ttl` from now, or removes its expiry if `ttl` is `None`. This gives the
     /// key a new version. Returns whether the key exists.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] if the write may have taken effect, and the
+    /// [common errors](Self#common-errors).
     pub async fn touch(&self, key: &str, ttl: Option<Duration>) -> Result<bool> {
         let key = parse_key(key)?;
         let ttl = ttl.map_or_else(|| "none".to_owned(), duration::format);
@@ -222,6 +278,9 @@ impl Client {
     }
 
     /// Returns the revisions of `key` that the node has kept, newest first.
+    ///
+    /// # Errors
+    /// A key without revisions is not an error, so only the [common errors](Self#common-errors).
     pub async fn history(&self, key: &str) -> Result<Vec<Revision>> {
         let key = parse_key(key)?;
         let path = key_path("history", &key) + "?exact=true";
@@ -234,12 +293,19 @@ impl Client {
 
     /// Returns the keys under `prefix` and their values. The result is not a snapshot: keys can
     /// change while they are being listed.
+    ///
+    /// # Errors
+    /// Only the [common errors](Self#common-errors).
     pub async fn list(&self, prefix: &str) -> Result<BTreeMap<String, Value>> {
         let entries = self.list_with(prefix, ListOptions::default()).await?;
         Ok(entries.into_iter().map(|(key, entry)| (key, entry.value)).collect())
     }
 
     /// Like [`Self::list`], but also returns each key's version and expiry.
+    ///
+    /// # Errors
+    /// [`Code::BadRequest`] if `options.quorum` is set for a prefix outside `strong/`, and the
+    /// [common errors](Self#common-errors).
     pub async fn list_with(
         &self,
         prefix: &str,
@@ -263,16 +329,23 @@ impl Client {
         Ok(entries)
     }
 
-    /// Runs a transaction. The transaction never runs twice, even if the client retries the
-    /// request.
+    /// Runs a transaction, and returns whether its comparisons have passed and the result of each
+    /// operation. The transaction never runs twice, even if the client retries the request.
+    ///
+    /// # Errors
+    /// [`Error::OutcomeUnknown`] if the write may have taken effect, and the
+    /// [common errors](Self#common-errors). Strong keys that are not all in one group get
+    /// [`Code::StrongPrefix`]. A failed comparison is not an error.
     pub async fn txn(&self, txn: &Txn) -> Result<Outcome> {
         txn.run(&self.nodes).await
     }
 
-    /// Yields the current values of `prefix` and the keys under it, then [`Change::Ready`], and then
-    /// each change.
+    /// Yields the current values of `prefix` and the keys under it, then `Ready`, and then
+    /// each change. Current values that you have yet to read are kept in memory.
     ///
-    /// [`Change::Ready`]: crate::Change::Ready
+    /// # Errors
+    /// Fails with one of the [common errors](Self#common-errors) if no node accepts the watch.
+    /// Later errors come from [`Watch::next`].
     pub async fn watch(&self, prefix: &str) -> Result<Watch> {
         Watch::start(self.nodes.clone(), &parse_prefix(prefix)?, Purpose::Values).await
     }
@@ -280,11 +353,18 @@ impl Client {
     /// Like [`Self::watch`], but leaves out the current values and `Ready`. A `Reset` then says that
     /// changes may have been missed, and a `Put` has no value if that exceeds 64 KiB or is no longer
     /// stored.
+    ///
+    /// # Errors
+    /// As [`Self::watch`].
     pub async fn watch_changes(&self, prefix: &str) -> Result<Watch> {
         Watch::start(self.nodes.clone(), &parse_prefix(prefix)?, Purpose::Changes).await
     }
 
     /// Returns a complete copy of `prefix` and the keys under it, which a task keeps current.
+    ///
+    /// # Errors
+    /// Fails with one of the [common errors](Self#common-errors) if the first copy cannot be
+    /// loaded. Later errors come from [`Mirror::changed`].
     pub async fn mirror(&self, prefix: &str) -> Result<Mirror> {
         Mirror::start(self.nodes.clone(), &parse_prefix(prefix)?).await
     }
@@ -292,8 +372,14 @@ impl Client {
     /// Waits for the lock `key`, which must be under `strong/`. If this process dies, the lock is
     /// free after `ttl`, which must be at least a second.
     ///
+    /// Stop your work when [`Lock::lost`] completes, because another client may then take the lock.
+    ///
     /// The wait continues through outages. Drop the future to cancel the wait. If a request that is
     /// already in flight still takes the lock, a task releases the lock again.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if `key` is not under `strong/` or `ttl` is too short, and
+    /// [`Error::Rejected`] after a permanent error such as [`Code::Forbidden`].
     pub async fn lock(&self, key: &str, ttl: Duration) -> Result<Lock> {
         self.try_lock(key, ttl, Duration::MAX).await
     }
@@ -301,6 +387,9 @@ impl Client {
     /// Like [`Self::lock`], but fails with [`Error::LockTimeout`] after `timeout`. With a timeout
     /// of zero, the client tries to take the lock once, and fails like any other call if no
     /// majority of the voters is available.
+    ///
+    /// # Errors
+    /// [`Error::LockTimeout`], or as [`Self::lock`].
     pub async fn try_lock(&self, key: &str, ttl: Duration, timeout: Duration) -> Result<Lock> {
         Lock::acquire(self.nodes.clone(), parse_key(key)?, ttl, timeout, pending())
             .await?
@@ -310,6 +399,9 @@ impl Client {
     /// Like [`Self::lock`], but returns `None` if `cancel` completes first. Use this to stop
     /// waiting when the program exits. A request in flight may still take the lock, so this call
     /// waits up to two seconds for that request to finish and for the lock to be released.
+    ///
+    /// # Errors
+    /// As [`Self::lock`].
     pub async fn lock_or_cancel(
         &self,
         key: &str,
@@ -321,6 +413,9 @@ impl Client {
 
     /// Whether the node that serves this client's local keys is connected to another member (or to
     /// a hub, if the node is a site). This is false if no node answers.
+    ///
+    /// # Errors
+    /// [`Error::BadResponse`] if the node is older than 0.3.0.
     pub async fn is_connected(&self) -> Result<bool> {
         self.nodes.is_connected(self.nodes.starting_at(self.nodes.local())).await
     }
