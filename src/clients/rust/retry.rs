@@ -153,7 +153,7 @@ impl Nodes {
             failures += 1;
             errors.insert(node, error.clone());
             let is_first_round = is_interactive && failures < choices;
-            let is_hopeless = is_interactive && !errors.values().any(|it| self.may_pass(it));
+            let is_hopeless = is_interactive && !errors.values().any(|it| self.may_pass_soon(it));
             let is_over = !is_first_round && (is_late || is_hopeless);
             if doubt.is_some() && kind == Kind::Once {
                 break error;
@@ -189,6 +189,11 @@ impl Nodes {
             error = answer.clone();
         }
         Err(Box::new(Failed { error, doubt, errors, uuid }))
+    }
+
+    /// A lost majority or a full disk usually needs an operator, who should hear of it at once.
+    fn may_pass_soon(&self, error: &Error) -> bool {
+        self.may_pass(error) && !matches!(error.code(), Some(Code::NoQuorum | Code::StorageFull))
     }
 
     async fn attempt<B: Body>(

@@ -60,6 +60,17 @@ fn a_dead_host_does_not_get_the_blame_for_nodes_that_are_catching_up() {
 }
 
 #[test]
+fn a_fault_that_needs_an_operator_is_reported_at_once() {
+    for code in ["no_quorum", "storage_full"] {
+        let url = stand_in(move |number, client| match number {
+            0 => refuse(client, 503, code),
+            _ => refuse(client, 403, "forbidden"),
+        });
+        kvs(["--url", &url, "get", "strong/a"]).failed(1, &[code]);
+    }
+}
+
+#[test]
 fn commands_that_would_wait_forever_fail_if_no_node_is_running() {
     let urls = format!("{DEAD},http://127.0.0.2:1");
     for command in [&["watch"][..], &["wait", "a"], &["lock", "strong/l", "--", "true"]] {
