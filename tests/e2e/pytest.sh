@@ -12,7 +12,7 @@ export KVS_TEST_BIN PYTHONDONTWRITEBYTECODE=1 PATH=$HOME/.cache/kvs/tools/pytest
 cd "$(dirname "${BASH_SOURCE[0]}")"
 options=(-q -p no:cacheprovider --tb=short)
 # One process for each client, one for the command line, and one for all clients together.
-if [[ $2 == programs* ]]; then options+=(--numprocesses 6 --dist loadgroup); fi
+if [[ $2 == programs* ]]; then options+=(--numprocesses 7 --dist loadgroup); fi
 if [[ $2 == outside* ]]; then
     options+=(-ra)
     PATH=$HOME/.cache/kvs/tools/bin:$PATH:/usr/sbin

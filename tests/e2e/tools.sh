@@ -140,10 +140,14 @@ prepare_pytest() {
 # so that they need no network.
 prepare_clients() {
     local dir="$kvs_tools/wheels" wheels=(flit_core==4.2.0 urllib3==2.8.1 gunicorn==27.0.1)
-    wheels+=(fastapi==0.170.9 uvicorn==0.58.0)
+    wheels+=(aiohttp==3.14.5 fastapi==0.170.9 uvicorn==0.58.0)
     install_optional uwsgi-plugin-python3 uwsgi_python3
     prepare_venv mypy mypy==2.5.0
     prepare_npm "$kvs_tools/node-types" @types/node 18.19.130
+    # These are the oldest versions that the Python client supports.
+    if [[ ! -x $kvs_tools/python3.9/bin/python ]] && ((prepare_install)); then
+        conda_create "$kvs_tools/python3.9" python=3.9 aiohttp=3.12 urllib3=2 || true
+    fi
     if grep -qsxF "${wheels[*]}" "$dir/complete" || ((!prepare_install)); then return 0; fi
     prepare_say "downloading ${wheels[*]}"
     rm -rf "$dir"

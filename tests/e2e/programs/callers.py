@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from projects import HERE, SUFFIXES, rust_example
 from rig import ENVIRONMENT, PATIENCE, eventually
 
-LIBRARIES = [*SUFFIXES, "rust"]
+LIBRARIES = [*SUFFIXES, "asyncio", "rust"]
 # The options of a client that does not take a stall of the machine for the failure of a node.
 PATIENT = {"timeout": PATIENCE, "retry_for": PATIENCE}
 
@@ -35,7 +35,7 @@ class SlowClock:
 
     def variables(self, language):
         """Returns the environment that gives a program this clock."""
-        if language in ("python", "go"):
+        if language in ("python", "asyncio", "go"):
             return {"SLOW_CLOCK": str(self.file)}
         with self.compiling:
             if not self.library.exists():
@@ -51,6 +51,8 @@ class SlowClock:
 def start_caller(language, cluster, project_for, **variables):
     if language == "cli":
         return CommandLine(cluster, variables)
+    if language == "asyncio":
+        return Driver(cluster, [*project_for("python")["driver"], "asyncio"], variables)
     command = rust_example("driver") if language == "rust" else project_for(language)["driver"]
     return Driver(cluster, command, variables)
 

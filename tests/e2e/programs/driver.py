@@ -1,4 +1,5 @@
-"""Makes the calls of the tests with the Python client. Each language has such a driver.
+"""Makes the calls of the tests with the Python client, or with its client for asyncio if the
+argument is `asyncio`. Each language has such a driver.
 
 A driver reads one JSON object per line:
 
@@ -9,7 +10,7 @@ creates from `url`, KVS_TOKEN and the optional `timeout` and `retry_for`. When a
 prints one line, `{"id": 7, "result": RESULT}` or `{"id": 7, "error": CODE}`.
 
 A call with a `deadline` is cancelled after that many seconds, which gives the code `cancelled`.
-Python can only cancel `lock`.
+Python's blocking client can only cancel `lock`.
 
 If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py describes.
 
@@ -40,89 +41,125 @@ fields, or is null for absence. In the result of `cas`, `value` is null unless t
 whatever else the client does not return is null too.
 """
 
+import asyncio
+import inspect
 import json
 import os
 import sys
 import threading
 import time
 
-from kvs_client import Client, Error, Version
+import kvs_client
+from kvs_client import Error, Version
+
+IS_ASYNC = sys.argv[1:] == ["asyncio"]
+
+
+async def got(result):
+    return await result if inspect.isawaitable(result) else result
 
 
 def plain(version):
     return version and version._asdict()
 
 
-def hold_lock(db, key, ttl, wait=None, hold=0, deadline=None, **_):
-    cancel, held = threading.Event(), None
-    if deadline:
-        threading.Timer(deadline, cancel.set).start()
+async def hold_lock(db, key, ttl, wait=None, hold=0, deadline=None, **_):
+    held = None
     try:
-        with db.lock(key, ttl, timeout=wait, cancel=cancel) as lock:
-            began = time.time()
-            while lock.held and time.time() < began + hold:
-                time.sleep(0.02)
-            held = [began, time.time(), lock.token]
-    except Error:
+        if IS_ASYNC:
+            async with db.lock(key, ttl, timeout=wait) as lock:
+                began = time.time()
+                try:
+                    await asyncio.sleep(hold)
+                finally:
+                    held = [began, time.time(), lock.token]
+        else:
+            cancel = threading.Event()
+            if deadline:
+                threading.Timer(deadline, cancel.set).start()
+            with db.lock(key, ttl, timeout=wait, cancel=cancel) as lock:
+                began = time.time()
+                while lock.held and time.time() < began + hold:
+                    time.sleep(0.02)
+                held = [began, time.time(), lock.token]
+    except (Error, asyncio.CancelledError):
         if not held:
             raise
     return held
 
 
-def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None, **more):
+async def watch(db, key, changes_only=False, **_):
+    if db not in watches:
+        watches[db] = db.watch(key, changes_only=changes_only)
+        if IS_ASYNC:
+            await watches[db].__aenter__()
+        return None
+    change = await watches[db].__anext__() if IS_ASYNC else next(watches[db])
+    put = [change.value, plain(change.version)] if change.version else []
+    return [change.type, change.key, *put]
+
+
+async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None, **more):
     if expected:
         expected = Version(**expected) if len(expected) == 2 else [*expected.values()][0]
-    if call == "read":
-        entry = db.read(key)
-        return entry and {"value": entry.value, "version": plain(entry.version)}
-    if call == "expiry":
-        end = db.read(key).expires_at
-        return end and end.timestamp()
-    if call in ("cas", "delete_if"):
-        swap = db.cas(key, expected, value) if call == "cas" else db.delete_if(key, expected)
-        return {**vars(swap), "version": plain(swap.version)}
-    if call == "watch" and db not in watches:
-        watches[db] = (
-            db.watch(key, changes_only=True) if more.get("changes_only") else db.watch(key)
-        )
-        return None
-    if call == "watch":
-        change = next(watches[db])
-        put = [change.value, plain(change.version)] if change.version else []
-        return [change.type, change.key, *put]
     if call == "mirror" and db not in mirrors:
-        mirrors[db] = db.mirror(key)
-    if call == "entries":
-        found = db.list(key, versions=True, limit=more.get("limit"), quorum=more.get("quorum"))
-        return [[key, it.value, plain(it.version)] for key, it in found.items()]
+        mirrors[db] = await got(db.mirror(key))
 
     def append(old):
-        if nested := more.pop("nested", None):
-            db.update(nested, lambda old: old + "nested", "")
-        return old + value
+        nested = more.pop("nested", None)
+        updated = nested and db.update(nested, lambda old: old + "nested", "")
 
-    return {
+        async def later():
+            await got(updated)
+            return old + value
+
+        return later() if IS_ASYNC else old + value
+
+    options = {"versions": True, "limit": more.get("limit"), "quorum": more.get("quorum")}
+    calls = {
+        "read": lambda: db.read(key),
+        "expiry": lambda: db.read(key),
         "list": lambda: db.list(key),
-        "put": lambda: plain(db.put(key, value, ttl)),
+        "entries": lambda: db.list(key, **options),
+        "put": lambda: db.put(key, value, ttl),
         "delete": lambda: db.delete(key),
+        "cas": lambda: db.cas(key, expected, value),
+        "delete_if": lambda: db.delete_if(key, expected),
         "update": lambda: db.update(key, append, "", ttl),
         "increment": lambda: db.increment(key, more["by"], ttl),
         "patch": lambda: db.patch(key, more["patch"], ttl),
         "touch": lambda: db.touch(key, ttl),
-        "history": lambda: [[it.value, plain(it.version), it.deleted] for it in db.history(key)],
-        "txn": lambda: db.txn(**txn)["succeeded"],
+        "history": lambda: db.history(key),
+        "txn": lambda: db.txn(**txn),
         "lock": lambda: hold_lock(db, key, ttl, **more),
+        "watch": lambda: watch(db, key, **more),
         "mirror": lambda: mirrors[db].all(),
         "connected": lambda: db.is_connected(),
-        "mirror_connected": lambda: mirrors[db].is_connected(),
-    }[call]()
+        "mirror_connected": lambda: asyncio.to_thread(mirrors[db].is_connected),
+    }
+    swap = lambda it: {**vars(it), "version": plain(it.version)}
+    results = {
+        "read": lambda it: it and {"value": it.value, "version": plain(it.version)},
+        "expiry": lambda it: it.expires_at and it.expires_at.timestamp(),
+        "entries": lambda all: [[key, it.value, plain(it.version)] for key, it in all.items()],
+        "put": plain,
+        "cas": swap,
+        "delete_if": swap,
+        "history": lambda all: [[it.value, plain(it.version), it.deleted] for it in all],
+        "txn": lambda it: it["succeeded"],
+    }
+    return results.get(call, lambda it: it)(await got(calls[call]()))
 
 
-def answer(db, request):
+async def answer(db, request):
+    if IS_ASYNC and request.get("deadline"):
+        loop.call_later(request["deadline"], asyncio.current_task().cancel)
     try:
-        outcome = {"result": run(db, **request)}
+        outcome = {"result": await run(db, **request)}
     except Error as error:
         outcome = {"error": error.code}
+    except asyncio.CancelledError:
+        outcome = {"error": "cancelled"}
     with printing:
         print(json.dumps({"id": request["id"], **outcome}), flush=True)
 
@@ -130,10 +167,18 @@ def answer(db, request):
 if clock := os.environ.get("SLOW_CLOCK"):
     real = time.monotonic
     time.monotonic = lambda: real() / 20 + os.path.getsize(clock)
+    asyncio.BaseEventLoop.time = lambda _: real()
 printing = threading.Lock()
-clients, mirrors, watches = {}, {}, {}
+clients, mirrors, watches, tasks = {}, {}, {}, []
+loop = asyncio.new_event_loop()
+threading.Thread(target=loop.run_forever, daemon=True).start()
 for request in map(json.loads, sys.stdin):
     if request["client"] not in clients:
         limits = {name: request[name] for name in ["timeout", "retry_for"] if name in request}
-        clients[request["client"]] = Client(request["url"], **limits)
-    threading.Thread(target=answer, args=(clients[request["client"]], request)).start()
+        kind = kvs_client.AsyncClient if IS_ASYNC else kvs_client.Client
+        clients[request["client"]] = kind(request["url"], **limits)
+    work = answer(clients[request["client"]], request)
+    if IS_ASYNC:
+        tasks.append(asyncio.run_coroutine_threadsafe(work, loop))
+    else:
+        threading.Thread(target=asyncio.run, args=[work]).start()

@@ -5,9 +5,11 @@ import os
 import shutil
 import socket
 import subprocess
+import threading
 
 import pytest
 from faults import Proxy
+from projects import ROOT, TOOLS
 from rig import PATIENCE, Cluster, eventually, free_port, request
 from rig.skipping import skip
 
@@ -82,7 +84,7 @@ async def main():
     is_held = asyncio.Event()
     holder = asyncio.create_task(hold(is_held))
     await is_held.wait()
-    # These are more than any pool of threads has, and must not hold up other calls.
+    # These must not hold up other calls.
     waiters = [asyncio.create_task(hold(is_held)) for _ in range(70)]
     await asyncio.sleep(0)
     assert await db.get("strong/async/lock")
@@ -127,34 +129,214 @@ async def main():
 
 asyncio.run(main())
 calls = lambda it: {name: inspect.signature(call).parameters.keys() - {"cancel", "on_change"}
-    for name, call in vars(it).items() if name[0] != "_" or name == "__init__"}
+    for name, call in inspect.getmembers(it) if name[0] != "_" or name == "__init__"}
 assert calls(kvs_client.AsyncClient) == calls(kvs_client.Client)
 """
 
-ASYNC_CANCELLED = """
-import asyncio, contextlib, kvs_client
+ASYNC_LOST_LOCK = """
+import asyncio, kvs_client
+
+# The locks last long, so only this ends them, and not a stall of the machine.
+def lose(*locks):
+    for lock in locks:
+        lock._is_lost.set()
+
+async def outcome(work):
+    async def hold():
+        async with db.lock("strong/lost/a", ttl=600) as lock:
+            await work(lock, asyncio.current_task())
+
+    async def catch():
+        try:
+            await hold()
+        except kvs_client.Error as error:
+            await asyncio.sleep(0.01)  # no cancellation is left over
+            return error.code
+
+    task = asyncio.create_task(catch())
+    await asyncio.wait([task])
+    return "cancelled" if task.cancelled() else task.result()
+
+forever = lambda: asyncio.get_running_loop().create_future()
+
+async def waits(lock, task):
+    lose(lock)
+    await forever()
+
+async def waits_for_other_tasks(lock, task):
+    lose(lock)
+    await asyncio.gather(asyncio.wait_for(forever(), 600), forever())
+
+async def ignores_it(lock, task):
+    try:
+        await waits(lock, task)
+    except asyncio.CancelledError:
+        pass
+
+async def has_had_a_timeout(lock, task):
+    asyncio.get_running_loop().call_soon(task.cancel)
+    try:
+        await forever()
+    except asyncio.CancelledError:
+        getattr(task, "uncancel", int)()
+    await waits(lock, task)
+
+async def loses_two_locks(lock, task):
+    try:
+        async with db.lock("strong/lost/b", ttl=600) as inner:
+            lose(inner, lock)
+            await forever()
+    except kvs_client.Error:
+        await forever()
+
+async def is_cancelled_as_well(lock, task):
+    lose(lock)
+    waiting = forever()
+    # This runs between the two: after the lock's cancellation, and before the task wakes.
+    waiting.add_done_callback(lambda _: task.cancel())
+    await waiting
+
+async def loses_it_while_cleaning_up(lock, task):
+    try:
+        task.cancel()
+        await forever()
+    finally:
+        await waits(lock, task)
 
 async def main():
-    with contextlib.suppress(asyncio.TimeoutError):
-        await asyncio.wait_for(kvs_client.AsyncClient(retry_for=1e6).put("k", "old"), 0.5)
+    for work in [waits, waits_for_other_tasks, ignores_it, has_had_a_timeout, loses_two_locks]:
+        assert await outcome(work) == "lock_lost", work
+    for work in [is_cancelled_as_well, loses_it_while_cleaning_up]:
+        assert await outcome(work) == "cancelled", work
+
+db = kvs_client.AsyncClient(timeout=90, retry_for=90)
+asyncio.run(main())
+"""
+
+ASYNC_STALL = """
+import asyncio, time, kvs_client
+
+db, other = kvs_client.AsyncClient(timeout=90, retry_for=90), kvs_client.Client(timeout=90)
+
+async def main():
+    async with db.lock("strong/stall", ttl=45) as lock:
+        while other.read("strong/stall").version.timestamp == lock.token:
+            time.sleep(0.1)
 
 asyncio.run(main())
 """
 
+ASYNC_CROWD = """
+import asyncio, threading, kvs_client
 
-@pytest.fixture(scope="module")
+db = kvs_client.AsyncClient(timeout=90, retry_for=90)
+
+async def wait_for_lock():
+    async with db.lock("strong/crowd/lock", ttl=600):
+        await asyncio.Event().wait()
+
+async def main():
+    watches = [await db.watch("crowd").__aenter__() for _ in range(20)]
+    mirrors = [await db.mirror("crowd") for _ in range(20)]
+    tasks = [asyncio.create_task(wait_for_lock()) for _ in range(20)]
+    tasks += [asyncio.create_task(db.get("strong/stuck")) for _ in range(110)]
+    while not await db.get("crowd/all-are-stuck"):
+        await asyncio.sleep(0.05)
+    assert not any(task.done() for task in tasks)
+    assert threading.active_count() == 2
+
+asyncio.run(main())
+"""
+
+ASYNC_LOOPS_AND_FORKS = """
+import asyncio, os, sys, time, kvs_client
+
+db = kvs_client.AsyncClient(timeout=90, retry_for=90)
+mirror = asyncio.run(db.mirror("loops"))
+
+async def write(value):
+    async with db.lock("strong/loops", ttl=600):
+        await db.put("loops/a", value)
+
+def check(value):
+    asyncio.run(write(value))
+    while mirror.get("loops/a") != value:
+        time.sleep(0.01)
+    assert mirror.is_connected()
+
+check("first")
+if os.fork() == 0:
+    sys.exit(check("child"))
+assert os.wait()[1] == 0
+check("last")
+"""
+
+CLOSING = """
+import asyncio, os, sys, time, kvs_client
+
+def sockets():
+    paths = [f"/proc/self/fd/{it}" for it in os.listdir("/proc/self/fd")]
+    inodes = {str(os.stat(it).st_ino) for it in paths if os.path.exists(it)}
+    return [it for it in open("/proc/self/net/tcp") if it.split()[9] in inodes]
+
+def check_closed(*calls):
+    for call in calls:
+        try:
+            sys.exit(f"line {call.__code__.co_firstlineno} returns {call()}")
+        except kvs_client.Error as error:
+            assert error.code == "closed"
+    while sockets():
+        time.sleep(0.05)
+
+with kvs_client.Client(timeout=90) as db:
+    mirror, watch = db.mirror("closing"), db.watch("closing")
+    db.put("closing", 1)
+    assert sockets()
+check_closed(lambda: db.get("closing"), lambda: mirror.all(), lambda: [*watch])
+
+async def main():
+    async with kvs_client.AsyncClient(timeout=90) as db:
+        mirror = await db.mirror("closing")
+        await db.put("closing", 2)
+    await asyncio.to_thread(check_closed, lambda: asyncio.run(db.get("a")), lambda: mirror.all())
+
+asyncio.run(main())
+"""
+
+WITHOUT_AIOHTTP = """
+import sys
+sys.modules["aiohttp"] = None
+import kvs_client
+
+kvs_client.Client().get("a")
+try:
+    kvs_client.AsyncClient()
+except ImportError as error:
+    print(error)
+"""
+
+
+@pytest.fixture
 def node():
     with Cluster("n1") as cluster:
         yield cluster.start()[0]
 
 
-@pytest.fixture
-def run(project_for, node):
+@pytest.fixture(params=["installed", "3.9"])
+def run(request, project_for, node):
+    """Runs a program, which must not print a warning."""
+    python, variables = TOOLS / "python3.9/bin/python", {"PYTHONPATH": ROOT / "src/clients/python"}
+    if request.param == "installed":
+        python, variables = project_for("python").home / "venv/bin/python", {}
+    elif not python.exists():
+        skip("the Python client on Python 3.9", "installing that needs micromamba and conda-forge")
+
     def run(program, url=node.url):
-        command = [project_for("python").home / "venv/bin/python", "-c", program]
-        process = node.cluster.spawn(command, {"KVS_URL": url}, stdout=subprocess.PIPE, text=True)
-        output, _ = process.communicate(timeout=PATIENCE)
-        assert process.returncode == 0
+        pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+        command = [python, "-B", "-W", "ignore:This process", "-c", program]
+        process = node.cluster.spawn(command, {"KVS_URL": url, **variables}, **pipes)
+        output, errors = process.communicate(timeout=PATIENCE)
+        assert process.returncode == 0 and not errors, errors
         return output.strip()
 
     return run
@@ -214,9 +396,42 @@ def test_asyncio_has_every_call_and_a_cancelled_wait_loses_nothing(run):
     run(ASYNC_CALLS)
 
 
-def test_a_cancelled_call_is_not_retried(run):
-    """A thread that went on would keep the process alive."""
-    run(ASYNC_CANCELLED, "http://127.0.0.1:1")
+def test_losing_a_lock_cancels_its_block_and_a_cancellation_from_outside_wins(run):
+    run(ASYNC_LOST_LOCK)
+
+
+@pytest.mark.parametrize("run", ["installed"], indirect=True)
+def test_a_block_that_stalls_the_event_loop_keeps_its_lock(run):
+    run(ASYNC_STALL)
+
+
+def test_waiting_calls_hold_up_no_other_and_need_no_threads(run, node):
+    stuck, is_over = [], threading.Event()
+
+    def hold_back(request):
+        if "strong/stuck" not in request.path:
+            return request.forward()
+        stuck.append(request)
+        if len(stuck) >= 110:
+            node.put("/kv/crowd/all-are-stuck", "yes")
+        is_over.wait(PATIENCE)
+
+    with Proxy(node) as proxy:
+        proxy.lasting_fault = hold_back
+        run(ASYNC_CROWD, proxy.url)
+        is_over.set()
+
+
+def test_an_asyncio_client_outlasts_event_loops_and_forks(run):
+    run(ASYNC_LOOPS_AND_FORKS)
+
+
+def test_closing_a_client_closes_its_connections_and_fails_its_calls(run):
+    run(CLOSING)
+
+
+def test_only_the_asyncio_client_needs_aiohttp(run):
+    assert "[asyncio]" in run(WITHOUT_AIOHTTP)
 
 
 def test_requests_share_a_connection(run, node):

@@ -671,7 +671,7 @@ def table(language):
     if language != "cli":
         # This case waits for a lock to expire, so it starts first.
         yield (a_holder_that_is_cut_off_stops_before_the_next_begins,)
-    if language in ("go", "javascript", "rust", "cli"):
+    if language in ("go", "javascript", "python", "asyncio", "rust", "cli"):
         yield a_slow_reader_gets_each_value_once_and_then_the_changes, "at the start"
         yield a_slow_reader_gets_each_value_once_and_then_the_changes, "after a reset"
     for fault, calls in FAULTS.items():

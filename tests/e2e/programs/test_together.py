@@ -223,8 +223,9 @@ FAULTS = [restarted, frozen, cut_off, behind_a_failing_proxy]
 
 def outcome(process, answer):
     code = answer.get("error")
-    # A future that is dropped cannot say how far it has come.
-    is_unknown = code == "outcome_unknown" or (code, process.language) == ("cancelled", "rust")
+    # A future that is dropped, or a task that is cancelled, cannot say how far it has come.
+    is_cut_short = code == "cancelled" and process.language in ("rust", "asyncio")
+    is_unknown = code == "outcome_unknown" or is_cut_short
     return "unknown" if is_unknown else "refused" if code else "counted"
 
 

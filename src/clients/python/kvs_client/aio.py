@@ -1,40 +1,31 @@
-"""The interface for asyncio, which runs a `Client` in threads of its own.
-
-Only requests use the pool of threads. A wait for a lock, a change or an update's turn never does, so
-no number of waiting tasks can hold up the task that they are waiting for.
-"""
+"""The client for asyncio."""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import os
-import threading
 import weakref
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from contextvars import Context
-from functools import partial
 from typing import Any, TypeVar
 
-from .client import Client
+from .calls import Calls
+from .interrupt import Interrupt
 from .lock import Lock
 from .mirror import Mirror
-from .retry import CANCELLED
-from .txn import Steps
+from .nodes import Nodes
+from .options import File, Token, parse_urls, tls_context
 from .update import Update
-from .value import Entry, Expected, Object, Revision, Swap, Version
-from .watch import Change, Watch
+from .watch import Change, Reader
 
 _T = TypeVar("_T")
 
-CALLS_MAX = 64  # further calls wait for one of these to end
-CHANGES_MAX = 16  # how far a watch reads ahead
+CHANGES_MAX = 16  # how far a watch reads ahead, once it is ready
 
 
-class AsyncClient:
-    """Has the arguments and the calls of `Client`, which describes them.
+class AsyncClient(Calls):
+    """Has the arguments, the calls and the errors of `Client`, which describes them. It needs
+    aiohttp, so install the package with the extra `asyncio`.
 
     Use `asyncio.timeout` or `asyncio.wait_for` for a deadline. A cancelled call is not retried, but
     a write that has been sent may still take effect.
@@ -44,32 +35,20 @@ class AsyncClient:
         self,
         url: str | None = None,
         token: str | None = None,
-        ca: str | os.PathLike[str] | None = None,
-        token_file: str | os.PathLike[str] | None = None,
+        ca: File | None = None,
+        token_file: File | None = None,
         *,
         timeout: float = 7,
         retry_for: float = 20,
     ) -> None:
-        self._client = Client(url, token, ca, token_file, timeout=timeout, retry_for=retry_for)
-        self._pools: dict[int, ThreadPoolExecutor] = {}
-
-    async def get(self, key: str, default: Any = None) -> Any:
-        return await self._run(self._client.get, key, default)
-
-    async def read(self, key: str) -> Entry | None:
-        return await self._run(self._client.read, key)
-
-    async def put(self, key: str, value: Any, ttl: float | None = None) -> Version | None:
-        return await self._run(self._client.put, key, value, ttl)
-
-    async def delete(self, key: str) -> None:
-        await self._run(self._client.delete, key)
-
-    async def delete_if(self, key: str, expected: Expected) -> Swap:
-        return await self._run(self._client.delete_if, key, expected)
-
-    async def cas(self, key: str, expected: Expected, value: Any, ttl: float | None = None) -> Swap:
-        return await self._run(self._client.cas, key, expected, value, ttl)
+        try:
+            from .driver_asyncio import AsyncioDriver
+        except ModuleNotFoundError as missing:
+            advice = "AsyncClient needs aiohttp; install kvs-client with the extra [asyncio]"
+            raise ModuleNotFoundError(advice, name=missing.name) from missing
+        urls = parse_urls(url)
+        self._driver = AsyncioDriver(tls_context(urls, ca))
+        super().__init__(Nodes(urls, Token(token, token_file), self._driver, timeout, retry_for))
 
     async def update(
         self,
@@ -78,105 +57,84 @@ class AsyncClient:
         default: Any = None,
         ttl: float | None = None,
     ) -> _T:
-        """`change` runs in the calling task, and may be an `async` function."""
-        with Update(self._client, key, default, ttl) as update:
-            await asyncio.wait([asyncio.wrap_future(update.turn)], timeout=update.wait_max)
-            while True:
-                old = await self._run(update.read)
-                with update.changing():
-                    changed: Any = change(old)
-                    value: _T = await changed if inspect.isawaitable(changed) else changed
-                if await self._run(update.store, value):
-                    return value
+        """Like `Client.update`. `change` runs in the calling task, and may be an `async` function."""
 
-    async def increment(self, key: str, by: int = 1, ttl: float | None = None) -> int:
-        return await self._run(self._client.increment, key, by, ttl)
+        async def apply(old: Any) -> _T:
+            changed: Any = change(old)
+            value: _T = await changed if inspect.isawaitable(changed) else changed
+            return value
 
-    async def patch(self, key: str, patch: Object | Steps, ttl: float | None = None) -> Any:
-        return await self._run(self._client.patch, key, patch, ttl)
-
-    async def touch(self, key: str, ttl: float | None) -> bool:
-        return await self._run(self._client.touch, key, ttl)
-
-    async def history(self, key: str) -> Sequence[Revision]:
-        return await self._run(self._client.history, key)
-
-    async def list(
-        self, prefix: str, *, versions: bool = False, limit: int | None = None, quorum: bool = False
-    ) -> dict[str, Any]:
-        call = partial(self._client.list, versions=versions, limit=limit, quorum=quorum)
-        return await self._run(call, prefix)
-
-    async def txn(
-        self, compare: Steps = (), success: Steps = (), failure: Steps = ()
-    ) -> dict[str, Any]:
-        return await self._run(self._client.txn, compare, success, failure)
+        return await Update(self, key, default, ttl).run(apply)
 
     def watch(self, prefix: str, *, changes_only: bool = False) -> AsyncWatch:
-        """Use this with `async for`, or with `async with` to start the watch before you iterate."""
-        return AsyncWatch(partial(self._client.watch, prefix, changes_only=changes_only))
+        """Like `Client.watch`. Use this with `async for`, or with `async with` to start the watch
+        before you iterate."""
+        return AsyncWatch(Reader(self._nodes, prefix, changes_only))
 
     async def mirror(self, prefix: str) -> Mirror:
-        """The mirror's `get` and `all` never block, but its `is_connected` does. To react to
-        changes, use `watch`."""
-        started = _in_thread(partial(self._client.mirror, prefix))
-        try:
-            return await asyncio.wrap_future(started)
-        except asyncio.CancelledError:
-            started.add_done_callback(_close)
-            raise
+        """Like `Client.mirror`. The mirror's `get` and `all` never block, but its `is_connected`
+        does. To react to changes, use `watch`."""
+        return await Mirror(self._nodes, prefix, None)._load()
 
     @asynccontextmanager
     async def lock(
         self, key: str, ttl: float = 15, *, timeout: float | None = None
     ) -> AsyncIterator[Lock]:
-        """Use this with `async with`. Cancelling the task ends the wait, or releases the lock."""
-        is_unwanted = threading.Event()
-        taken: Future[Lock] = Future()
+        """Like `Client.lock`, for `async with`. Cancelling the task ends the wait, or releases the
+        lock.
 
-        def hold() -> None:
-            with self._client.lock(key, ttl, timeout=timeout, cancel=is_unwanted) as lock:
-                taken.set_result(lock)
-                is_unwanted.wait()
-
-        ended = asyncio.wrap_future(_in_thread(hold))
+        If the lock is lost, the block is cancelled at its current `await`, and `async with` raises
+        `lock_lost`. If the task is also cancelled from outside, that cancellation wins. A block that
+        stalls the event loop keeps its lock.
+        """
+        lock = Lock(self._nodes, key, ttl)
         try:
-            either: list[asyncio.Future[Any]] = [asyncio.wrap_future(taken), ended]
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-            if taken.done():
-                yield taken.result()
+            await lock._acquire(timeout)
+            interrupt = Interrupt()
+            guard = asyncio.create_task(_guard(lock, interrupt))
+            try:
+                yield lock
+            except BaseException as error:
+                if not interrupt.end(error):
+                    raise
+            else:
+                interrupt.end(None)
+            finally:
+                guard.cancel()
+            was_held = lock.held
         finally:
-            is_unwanted.set()
-            await asyncio.gather(ended, return_exceptions=True)
-        ended.result()
+            await lock._give_up()
+        lock._check(was_held)
 
-    async def is_connected(self) -> bool:
-        return await self._run(self._client.is_connected)
+    async def close(self) -> None:
+        """Like `Client.close`. The end of an `async with` block closes the client too."""
+        self._nodes.is_closed = True
+        await self._driver.close()
 
-    async def _run(self, call: Callable[..., _T], *arguments: Any) -> _T:
-        if (pid := os.getpid()) not in self._pools:  # a fork does not copy threads
-            self._pools = {pid: ThreadPoolExecutor(CALLS_MAX, "kvs")}
-        context, is_cancelled = Context(), threading.Event()
-        context.run(CANCELLED.set, is_cancelled)
-        result = self._pools[pid].submit(context.run, partial(call, *arguments))
-        try:
-            return await asyncio.wrap_future(result)
-        finally:
-            is_cancelled.set()
+    async def __aenter__(self) -> AsyncClient:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+async def _guard(lock: Lock, interrupt: Interrupt) -> None:
+    await lock._await_loss()
+    interrupt.fire()
 
 
 class AsyncWatch:
     """Like `Watch`. It ends when you close it or drop it. Cancelling a wait loses no change."""
 
-    def __init__(self, start: Callable[[], Watch]) -> None:
-        self._reader = _Reader(start)
-        weakref.finalize(self, self._reader.stop)
+    def __init__(self, reader: Reader) -> None:
+        self._feed = _Feed(reader)
+        weakref.finalize(self, self._feed.stop).atexit = False
 
     def close(self) -> None:
-        self._reader.stop()
+        self._feed.stop()
 
     async def __aenter__(self) -> AsyncWatch:
-        await self._reader.started()
+        await self._feed.start()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -186,76 +144,58 @@ class AsyncWatch:
         return self
 
     async def __anext__(self) -> Change:
-        return await self._reader.next()
+        return await self._feed.next()
 
 
-class _Reader:
-    """The thread of an `AsyncWatch`, which must not keep that alive."""
+class _Feed:
+    """The task of an `AsyncWatch`, which must not keep that alive. Without a task, a caller that
+    cancelled its waits would keep interrupting the attempts to connect."""
 
-    def __init__(self, start: Callable[[], Watch]) -> None:
-        self._start = start
-        self._watch: Future[Watch] | None = None
-        self._room = threading.Semaphore(CHANGES_MAX)
-        self._is_stopped = False
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._task: asyncio.Task[None] | None = None
+
+    async def start(self) -> None:
+        if not self._task:
+            self._has_begun, self._room = asyncio.Event(), asyncio.Semaphore(CHANGES_MAX)
+            self._queue: asyncio.Queue[Change | BaseException] = asyncio.Queue()
+            self._task = asyncio.create_task(self._read())
+            self._task.add_done_callback(self._end)
+        await self._has_begun.wait()
+        if not (self._reader.stream.has_started or self._task.cancelled()):
+            self._task.result()
 
     def stop(self) -> None:
-        self._is_stopped = True
-        self._room.release()
-        if self._watch:
-            self._deliver(StopAsyncIteration())
-
-    async def started(self) -> None:
-        if not self._watch:
-            self._loop = asyncio.get_running_loop()
-            self._queue: asyncio.Queue[Change | Exception] = asyncio.Queue()
-            self._watch = _in_thread(self._start)
-            threading.Thread(target=self._read, args=[self._watch], daemon=True).start()
-        if not self._watch.done():
-            await asyncio.wrap_future(self._watch)
-        self._watch.result()
+        """The garbage collector may call this in any thread."""
+        self._reader.stream.is_closed = True
+        if self._task:
+            with suppress(RuntimeError):  # the loop is closed
+                self._task.get_loop().call_soon_threadsafe(self._task.cancel)
 
     async def next(self) -> Change:
-        if self._is_stopped:
+        if self._reader.stream.is_closed:
             raise StopAsyncIteration
-        await self.started()
+        await self.start()
         item = await self._queue.get()
-        if isinstance(item, Exception):
+        if isinstance(item, BaseException):
             self._queue.put_nowait(item)  # for the next caller
             raise item
         self._room.release()
         return item
 
-    def _read(self, started: Future[Watch]) -> None:
-        try:
-            with started.result() as watch:
-                while not self._is_stopped:
-                    if change := watch._poll():
-                        self._room.acquire()
-                        self._deliver(change)
-        except Exception as error:
-            self._deliver(error)
+    async def _read(self) -> None:
+        await self._reader.start()
+        self._has_begun.set()
+        while change := await self._reader.next():
+            await self._room.acquire()
+            self._queue.put_nowait(change)
 
-    def _deliver(self, item: Change | Exception) -> None:
-        with suppress(RuntimeError):  # the loop is closed
-            self._loop.call_soon_threadsafe(self._queue.put_nowait, item)
-
-
-def _in_thread(call: Callable[[], _T]) -> Future[_T]:
-    """Runs a call that may never end, and that therefore must not keep the process alive. The
-    future cannot be cancelled, so its result outlasts a task that gives up waiting for it."""
-    result: Future[_T] = Future()
-    result.set_running_or_notify_cancel()
-
-    def run() -> None:
-        try:
-            result.set_result(call())
-        except Exception as error:
-            result.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return result
-
-
-def _close(started: Future[Mirror]) -> None:
-    if not started.exception():
-        started.result().close()
+    def _end(self, task: asyncio.Task[None]) -> None:
+        stream = self._reader.stream
+        stream.disconnect()
+        self._has_begun.set()
+        if stream.is_closed:
+            error: BaseException | None = StopAsyncIteration()
+        else:
+            error = None if task.cancelled() else task.exception()
+        self._queue.put_nowait(error or RuntimeError("the event loop of this kvs watch has ended"))

@@ -17,6 +17,7 @@ class Error(Exception):
     - `outcome_unknown`: a write may have taken effect.
     - `update_timeout`: earlier updates of the key have taken too long, and nothing was written.
     - `lock_timeout` or `cancelled`: a wait for a lock has ended without the lock.
+    - `closed`: the client is closed, and nothing was written.
     - `lock_lost`: a lock was taken away, or could not be renewed in time.
     """
 

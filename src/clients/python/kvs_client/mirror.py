@@ -1,14 +1,14 @@
-"""A copy of a prefix in memory, which a thread keeps current."""
+"""A copy of a prefix in memory, which is kept current in the background."""
 
 from __future__ import annotations
 
 import inspect
 import os
-import threading
 import weakref
 from collections.abc import Callable
 from typing import Any
 
+from .driver import Event
 from .error import LOG
 from .fork import GUARD, check_uwsgi
 from .nodes import Nodes
@@ -35,11 +35,18 @@ class Mirror:
         self._values: Object = {}
         self._position = ""  # of `_values`, once they are complete
         self._error: Exception | None = None
+
+    async def _load(self) -> Mirror:
         self._start()
-        self._begun.wait()
+        try:
+            await self._nodes.driver.wait(self._begun)
+        except BaseException:
+            self.close()
+            raise
         with GUARD:
             self._check()
             _MIRRORS.add(self)
+        return self
 
     def get(self, key: str, default: Any = None) -> Any:
         """Returns the value of `key`. Pass the full key, including the prefix. Do not modify the
@@ -56,16 +63,19 @@ class Mirror:
 
     def is_connected(self) -> bool:
         """Like `Client.is_connected`, for the node that the copy comes from. If this is false, the
-        copy may be out of date. Unlike reading the mirror, this call makes a request.
+        copy may be out of date. Unlike reading the mirror, this call makes a request and blocks.
         """
         self._check()
-        return self._stream.is_live and self._nodes.is_connected([self._stream.node])
+        nodes, stream = self._nodes, self._stream
+        return stream.is_live and nodes.driver.run(nodes.is_connected([stream.node]))
 
     def close(self) -> None:
+        """Stops updating the copy. Reading it then raises a `ValueError`."""
         self._error = ValueError("the mirror is closed")
         self._stream.is_closed = True
 
     def _check(self) -> None:
+        self._nodes.check_open()
         if self._error:
             raise self._error.with_traceback(None)
         if self._pid != os.getpid():
@@ -74,14 +84,14 @@ class Mirror:
     def _start(self) -> None:
         self._pid = os.getpid()
         self._stream = Stream(self._nodes, self._prefix, True, self._position)
-        self._begun = threading.Event()
-        threading.Thread(target=self._follow, daemon=True).start()
+        self._begun = Event()
+        self._nodes.driver.spawn(self._follow)
 
-    def _follow(self) -> None:
+    async def _follow(self) -> None:
         values = self._values
         changes: dict[str, Change] = {}
         try:
-            for change in filter(None, self._stream.changes()):
+            while change := await self._stream.next():
                 if change.type == "reset":
                     values, changes = {}, {}
                 elif change.type != "ready":
@@ -90,9 +100,10 @@ class Mirror:
                     self._publish(values, changes)
                     changes = {}
         except Exception as error:
-            if self._position and not self._error:
+            if self._position and not (self._error or self._nodes.is_closed):
                 LOG.exception("a kvs mirror has stopped")
             self._error = error
+        self._stream.disconnect()
         self._begun.set()
 
     def _publish(self, values: Object, changes: dict[str, Change]) -> None:

@@ -8,17 +8,15 @@ recovered.
 
 from __future__ import annotations
 
-import json
 import os
-import ssl
-import threading
-import time
 import weakref
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 from urllib.parse import SplitResult
 
+from .driver import Driver
 from .error import Error
 from .fork import GUARD
 from .options import Token
@@ -43,18 +41,12 @@ class Nodes:
     """What all the calls, locks and watches of one client share."""
 
     def __init__(
-        self,
-        urls: list[SplitResult],
-        token: Token,
-        ca: str | os.PathLike[str] | None,
-        timeout: float,
-        retry_for: float,
+        self, urls: list[SplitResult], token: Token, driver: Driver, timeout: float, retry_for: float
     ) -> None:
         if not (0 < timeout < float("inf") and retry_for >= 0):
             raise ValueError("timeout must be finite and positive, and retry_for at least zero")
-        needs_tls = ca or any(url.scheme == "https" for url in urls)
-        tls = ssl.create_default_context(cafile=ca) if needs_tls else None
-        self.endpoints = [Endpoint(url, token, tls) for url in urls]
+        self.driver, self.is_closed = driver, False
+        self._endpoints = [Endpoint(url, token, driver) for url in urls]
         self.count = len(urls)
         self.token, self.timeout, self.retry_for = token, timeout, retry_for
         self.seen = SeenWrites()
@@ -62,6 +54,14 @@ class Nodes:
         self._local = self._strong = 0
         self._is_local_suspected = False
         self._prober_pid = 0
+
+    def check_open(self) -> None:
+        if self.is_closed:
+            raise Error("closed", "the client is closed")
+
+    def endpoint(self, node: int) -> Endpoint:
+        self.check_open()
+        return self._endpoints[node]
 
     def current(self, is_strong: bool = False) -> int:
         if self._prober_pid:
@@ -92,11 +92,12 @@ class Nodes:
         self._is_local_suspected = True
         self._start_probing()
 
-    def best_for_watch(self, node: int) -> int:
+    async def best_for_watch(self, node: int) -> int:
         """Returns the node to which a watch on `node` should move, which may be the same one."""
-        if self.count > 1 and self.state(node).is_behind:
-            others = self.starting_at(node)[1:]
-            return next((other for other in others if self.state(other).is_current), node)
+        if self.count > 1 and (await self.state(node)).is_behind:
+            for other in self.starting_at(node)[1:]:
+                if (await self.state(other)).is_current:
+                    return other
         return node
 
     def may_pass(self, error: Error) -> bool:
@@ -104,11 +105,11 @@ class Nodes:
         awaits_token = error.code == "unauthenticated" and bool(self.token.file)
         return error._is_temporary or error.code == "unavailable" or awaits_token
 
-    def is_connected(self, nodes: Iterable[int]) -> bool:
+    async def is_connected(self, nodes: Iterable[int]) -> bool:
         """Whether the first of `nodes` that answers is connected."""
         for node in nodes:
             try:
-                return bool(self.health(node, self.timeout)["replication"]["connected"])
+                return bool((await self.health(node, self.timeout))["replication"]["connected"])
             except KeyError:
                 raise Error("feature_disabled", "upgrade the node to kvs 0.3.0") from None
             except Error as error:
@@ -116,43 +117,42 @@ class Nodes:
                     raise
         return False
 
-    def health(self, node: int, timeout: float) -> Any:
-        with self.endpoints[node].send("GET", "/health/readable", timeout) as response:
-            return json.loads(response.read())
+    async def health(self, node: int, timeout: float) -> Any:
+        return (await self.endpoint(node).fetch("GET", "/health/readable", timeout))[0]
 
     def _start_probing(self) -> None:
         # An interpreter that is exiting starts no threads.
         with GUARD, suppress(RuntimeError):
             if self.count > 1 and self._prober_pid != os.getpid():
-                threading.Thread(target=_probe, args=[weakref.ref(self)], daemon=True).start()
+                self.driver.spawn(partial(_probe, weakref.ref(self), self.driver))
                 self._prober_pid = os.getpid()
 
-    def _probe_once(self) -> None:
+    async def _probe_once(self) -> None:
         if self._is_local_suspected:
             local, self._is_local_suspected = self._local, False
             try:
-                has_failed = "unready" in self.health(local, self.timeout)
+                has_failed = "unready" in await self.health(local, self.timeout)
             except Error as error:
                 has_failed = error._is_temporary and not error._is_busy()
             if has_failed:
                 self.leave(local, False)
         for node in range(self.count):
-            if node < max(self._local, self._strong) and (state := self._steady_state(node)):
+            if node < max(self._local, self._strong) and (state := await self._steady_state(node)):
                 with GUARD:
                     self._local = min(self._local, node)
                     if state.has_quorum:
                         self._strong = min(self._strong, node)
 
-    def _steady_state(self, node: int) -> _State | None:
+    async def _steady_state(self, node: int) -> _State | None:
         for number in range(PROBES_TO_RETURN):
-            time.sleep(PROBE_INTERVAL if number else 0)
-            if not (state := self.state(node)).is_usable:
+            await self.driver.sleep(PROBE_INTERVAL if number else 0)
+            if not (state := await self.state(node)).is_usable:
                 return None
         return state
 
-    def state(self, node: int) -> _State:
+    async def state(self, node: int) -> _State:
         try:
-            health = self.health(node, self.timeout / 3)
+            health = await self.health(node, self.timeout / 3)
         except Error:
             return _State()
         # Releases before 0.3.0 do not say.
@@ -168,8 +168,8 @@ class Nodes:
         )
 
 
-def _probe(reference: weakref.ref[Nodes]) -> None:
-    while nodes := reference():
-        nodes._probe_once()
-        del nodes  # so that the thread ends with its client
-        time.sleep(PROBE_INTERVAL)
+async def _probe(reference: weakref.ref[Nodes], driver: Driver) -> None:
+    while (nodes := reference()) and not nodes.is_closed:
+        await nodes._probe_once()
+        del nodes  # so that this ends with its client
+        await driver.sleep(PROBE_INTERVAL)

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import os
+import ssl
 from contextlib import suppress
 from pathlib import Path
+from typing import Union
 from urllib.parse import SplitResult, urlsplit
+
+File = Union[str, "os.PathLike[str]"]
 
 
 def parse_urls(text: str | None) -> list[SplitResult]:
@@ -18,8 +22,14 @@ def parse_urls(text: str | None) -> list[SplitResult]:
     return urls
 
 
+def tls_context(urls: list[SplitResult], ca: File | None) -> ssl.SSLContext | None:
+    ca = ca or os.environ.get("KVS_CA") or None
+    needs_tls = ca or any(url.scheme == "https" for url in urls)
+    return ssl.create_default_context(cafile=ca) if needs_tls else None
+
+
 class Token:
-    def __init__(self, text: str | None, file: str | os.PathLike[str] | None) -> None:
+    def __init__(self, text: str | None, file: File | None) -> None:
         if text and file:
             raise ValueError("pass either token or token_file, not both")
         if not file:

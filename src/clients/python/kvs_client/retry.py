@@ -3,11 +3,8 @@ effect."""
 
 from __future__ import annotations
 
-import json
-import threading
 import time
 from collections.abc import Callable
-from contextvars import ContextVar
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import NamedTuple
@@ -23,8 +20,6 @@ PAUSE = 0.1
 UPLOAD_BYTES_PER_SECOND = 10_000
 # The voters give every attempt of a strong write the same one of these answers.
 FINAL = ("precondition_failed", "patch_failed", "not_json")
-# Once this event is set, the call that runs in this context starts no further attempt.
-CANCELLED = ContextVar("CANCELLED", default=threading.Event())
 
 
 class Kind(Enum):
@@ -54,10 +49,8 @@ class Reply(NamedTuple):
     in_doubt: bool  # whether an earlier attempt may have taken effect
 
 
-def send(nodes: Nodes, request: Request) -> Reply:
+async def send(nodes: Nodes, request: Request) -> Reply:
     """Repeats a request until a node answers, as far as that is safe."""
-    if CANCELLED.get().is_set():
-        raise Error("cancelled", "the call was cancelled")
     kind, is_strong = request.kind, request.is_strong
     retry_for = nodes.retry_for if request.retry_for is None else request.retry_for
     deadline = time.monotonic() + retry_for
@@ -65,7 +58,7 @@ def send(nodes: Nodes, request: Request) -> Reply:
     node, in_doubt, is_redated = nodes.current(is_strong), False, False
     while True:
         try:
-            return _attempt(nodes, node, request, uuid, in_doubt)
+            return await _attempt(nodes, node, request, uuid, in_doubt)
         except Error as failure:
             error = failure
         except BaseException:
@@ -91,22 +84,23 @@ def send(nodes: Nodes, request: Request) -> Reply:
             if error.code != "not_seen_yet":
                 nodes.leave(node, is_strong)
             node = nodes.after(node)
-        if is_over or CANCELLED.get().wait(PAUSE):
+        if is_over:
             break
+        await nodes.driver.sleep(PAUSE)
     is_settled = error.code == "key_not_found" or (is_strong and error.code in FINAL)
     if in_doubt and not is_settled:
         raise Error("outcome_unknown", f"the write may have taken effect ({error})") from error
     raise error
 
 
-def _attempt(nodes: Nodes, node: int, request: Request, uuid: str, in_doubt: bool) -> Reply:
+async def _attempt(nodes: Nodes, node: int, request: Request, uuid: str, in_doubt: bool) -> Reply:
     data, content_type = request.body or (None, "")
     timeout = request.timeout or nodes.timeout
     upload_time = len(data or b"") / UPLOAD_BYTES_PER_SECOND
     if upload_time > timeout:
         # A frozen node would otherwise look like a slow upload.
         try:
-            nodes.health(node, timeout)
+            await nodes.health(node, timeout)
         except Error as error:
             if not error._status:
                 error._in_doubt = False
@@ -118,10 +112,10 @@ def _attempt(nodes: Nodes, node: int, request: Request, uuid: str, in_doubt: boo
         "Kvs-Retry": "true" if in_doubt else "",
         "Kvs-Seen": header(request.seen),
     }
-    endpoint = nodes.endpoints[node]
-    with endpoint.send(request.method, request.path, timeout + upload_time, headers, data) as got:
-        body = json.loads(got.read(), parse_float=request.parse_float)
-        return Reply(body, got.headers.get("Kvs-Seen"), in_doubt)
+    body, seen = await nodes.endpoint(node).fetch(
+        request.method, request.path, timeout + upload_time, headers, data, request.parse_float
+    )
+    return Reply(body, seen, in_doubt)
 
 
 def uuid7() -> str:

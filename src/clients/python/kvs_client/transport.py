@@ -3,69 +3,65 @@
 from __future__ import annotations
 
 import json
-import os
-import ssl
-from collections.abc import Iterator
-from contextlib import closing, contextmanager, suppress
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing
 from typing import Any
 from urllib.parse import SplitResult
 
-import urllib3
-from urllib3.connection import HTTPSConnection
-from urllib3.exceptions import ConnectTimeoutError, HTTPError
-
+from .driver import Driver, Failure, NotSent, Response
 from .error import Error
-from .fork import GUARD
 from .options import Token
 
 
 class Endpoint:
-    """One node, and the connections to it."""
+    """One node."""
 
-    def __init__(self, url: SplitResult, token: Token, tls: ssl.SSLContext | None) -> None:
-        self._url, self._token, self._tls = url, token, tls
-        self._pools: dict[int, urllib3.HTTPConnectionPool] = {}
+    def __init__(self, url: SplitResult, token: Token, driver: Driver) -> None:
+        self._url, self._token, self._driver = url, token, driver
 
-    @contextmanager
-    def send(
+    async def fetch(
         self,
         method: str,
         path: str,
         timeout: float,
         headers: dict[str, str] | None = None,
         body: bytes | None = None,
-    ) -> Iterator[urllib3.BaseHTTPResponse]:
-        """Yields a successful response. Empty headers are left out."""
-        headers = {name: value for name, value in (headers or {}).items() if value}
+        parse_float: Callable[[str], float] | None = None,
+    ) -> tuple[Any, str | None]:
+        """Returns the JSON of a successful response, and its `Kvs-Seen` token."""
         try:
-            response = self._pool().urlopen(
-                method,
-                self._url.path + path,
-                body,
-                {**self._token.header(), **headers},
-                retries=False,
-                redirect=False,
-                timeout=timeout,
-                preload_content=False,
-            )
-            # A response that was read to its end has already given its connection back.
-            with closing(response):
-                if "Kvs-Node" not in response.headers:
-                    raise self._from_proxy(response.status)
-                if response.status >= 300:
-                    raise self._rejection(response)
-                yield response
-        except (HTTPError, OSError, json.JSONDecodeError) as cause:
-            error = self.unavailable(cause)
-            # urllib3 uses this class for every failure to connect.
-            error._in_doubt = not isinstance(cause, ConnectTimeoutError)
-            raise error from cause
+            with closing(await self._send(method, path, timeout, headers or {}, body)) as response:
+                found = json.loads(await response.read_all(), parse_float=parse_float)
+                return found, response.headers.get("Kvs-Seen")
+        except (Failure, json.JSONDecodeError) as cause:
+            raise self.unavailable(cause) from cause
+
+    async def stream(self, path: str, timeout: float, position: str) -> Events:
+        try:
+            response = await self._send("GET", path, timeout, {"Last-Event-ID": position}, None)
+        except Failure as cause:
+            raise self.unavailable(cause) from cause
+        return Events(self, response)
 
     def unavailable(self, cause: object) -> Error:
         advice = "; check KVS_CA" if "certificate" in str(cause) else ""
         error = Error("unavailable", f"{self._url.geturl()}: {cause}{advice}")
-        error._is_temporary = True
+        error._is_temporary, error._in_doubt = True, not isinstance(cause, NotSent)
         return error
+
+    async def _send(
+        self, method: str, path: str, timeout: float, headers: dict[str, str], body: bytes | None
+    ) -> Response:
+        """Empty headers are left out."""
+        headers = {**self._token.header(), **{name: it for name, it in headers.items() if it}}
+        response = await self._driver.send(self._url, method, path, headers, body, timeout)
+        if "Kvs-Node" in response.headers and response.status < 300:
+            return response
+        with closing(response):
+            if "Kvs-Node" not in response.headers:
+                raise self._from_proxy(response.status)
+            raise self._rejection(response, await response.read_all())
 
     def _from_proxy(self, status: int) -> Error:
         error = self.unavailable(f"status {status} from a server that is not a kvs node")
@@ -75,9 +71,9 @@ class Endpoint:
         error._is_temporary = error._in_doubt or status == 429
         return error
 
-    def _rejection(self, response: urllib3.BaseHTTPResponse) -> Error:
+    def _rejection(self, response: Response, body: bytes) -> Error:
         try:
-            problem = json.loads(response.read())
+            problem = json.loads(body)
             error = Error(problem["code"], problem["detail"])
         except (ValueError, KeyError, TypeError):
             return self._from_proxy(response.status)
@@ -89,48 +85,39 @@ class Endpoint:
         error._in_doubt = response.status in (500, 502, 504) and error.code != "not_seen_yet"
         return error
 
-    def _pool(self) -> urllib3.HTTPConnectionPool:
-        # Processes that shared a connection would get each other's responses.
-        pid, host, port = os.getpid(), self._url.hostname or "", self._url.port
-        with GUARD:
-            if pid not in self._pools and self._url.scheme == "https":
-                self._pools = {pid: _TlsPool(host, port, maxsize=64, ssl_context=self._tls)}
-            elif pid not in self._pools:
-                self._pools = {pid: urllib3.HTTPConnectionPool(host, port, maxsize=64)}
-            return self._pools[pid]
 
-
-class _TlsConnection(HTTPSConnection):
-    def connect(self) -> None:
-        try:
-            super().connect()
-        except OSError as cause:
-            # Otherwise a failed handshake would look like a lost response.
-            raise ConnectTimeoutError(str(cause)) from cause
-
-    def request(self, *arguments: Any, **options: Any) -> None:
-        # A node that refuses a large body hangs up, but has said why.
-        with suppress(ssl.SSLError):
-            super().request(*arguments, **options)
-
-
-class _TlsPool(urllib3.HTTPSConnectionPool):
-    ConnectionCls = _TlsConnection
-
-
-def parse_events(response: urllib3.BaseHTTPResponse) -> Iterator[dict[str, str]]:
+class Events:
     """Parses Server-Sent Events, and drops one that is cut off."""
-    event: dict[str, str] = {}
-    line = bytearray()
-    while piece := response.read1(65536):
+
+    def __init__(self, endpoint: Endpoint, response: Response) -> None:
+        self._endpoint, self._response = endpoint, response
+        self._complete: deque[dict[str, str]] = deque()
+        self._event: dict[str, str] = {}
+        self._line = bytearray()
+
+    async def next(self) -> dict[str, str]:
+        while not self._complete:
+            try:
+                piece = await self._response.read_some()
+            except Failure as cause:
+                raise self._endpoint.unavailable(cause) from cause
+            if not piece:
+                raise self._endpoint.unavailable("the stream ended")
+            self._parse(piece)
+        return self._complete.popleft()
+
+    def close(self) -> None:
+        self._response.close()
+
+    def _parse(self, piece: bytes) -> None:
         *ends, rest = piece.split(b"\n")
         for end in ends:
-            line += end
-            if line:
-                name, _, value = line.decode().partition(": ")
-                event[name] = value
-                line.clear()
+            self._line += end
+            if self._line:
+                name, _, value = self._line.decode().partition(": ")
+                self._event[name] = value
+                self._line.clear()
             else:
-                yield event
-                event = {}
-        line += rest
+                self._complete.append(self._event)
+                self._event = {}
+        self._line += rest

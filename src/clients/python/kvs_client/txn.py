@@ -13,13 +13,13 @@ from .value import Object, as_json, expectation, is_strong
 Steps = Sequence[Mapping[str, Any]]
 
 
-def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) -> Object:
+async def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) -> Object:
     compare, operations = [*map(_comparison, compare)], [*success, *failure]
     keys = [one.get("key", "") for one in compare] + _keys(operations)
     kind = Kind.READ if all("get" in one for one in operations) else Kind.CONDITIONAL
     body = as_json({"compare": compare, "success": success, "failure": failure})
     request = Request("POST", "/txn", kind, any(map(is_strong, keys)), body, nodes.seen.of(keys))
-    reply = send(nodes, request)
+    reply = await send(nodes, request)
     has_succeeded = reply.body.get("succeeded")
     ran = success if has_succeeded else failure
     nodes.seen.remember(_keys(one for one in ran if "get" not in one), reply.seen)

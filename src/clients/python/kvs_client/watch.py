@@ -6,16 +6,18 @@ import json
 import os
 import threading
 import time
-from collections.abc import Generator, Iterator
-from contextlib import suppress
+import weakref
+from collections import deque
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal, cast
 from urllib.parse import quote
 
+from .driver import Event
 from .error import LOG, Error
 from .nodes import PROBE_INTERVAL, Nodes
 from .retry import PAUSE
-from .transport import parse_events
+from .transport import Events
 from .value import Version, decode, version_of
 
 SILENCE_MAX = 7  # a node that misses two heartbeats counts as dead
@@ -48,53 +50,76 @@ class Watch:
     """
 
     def __init__(self, nodes: Nodes, prefix: str, changes_only: bool) -> None:
-        self._stream = Stream(nodes, prefix, is_mirror=not changes_only)
-        self._changes = self._stream.changes()
+        self._reader, self._driver = Reader(nodes, prefix, changes_only), nodes.driver
         self._pid = os.getpid()
-        self._is_new, self._is_ready = not changes_only, False
-        next(self._changes)
-        self._stream.has_started = True
+        self._reading = threading.Lock()
+        weakref.finalize(self, self._reader.stream.disconnect).atexit = False
+        self._driver.run(self._reader.start())
 
     def __iter__(self) -> Watch:
         return self
 
     def __next__(self) -> Change:
-        while not self._stream.is_closed:
-            if change := self._poll():
-                return change
-        raise StopIteration
-
-    def _poll(self) -> Change | None:
-        """Waits for the node's next message, and returns None unless that is for the caller."""
         if self._pid != os.getpid():
             raise RuntimeError("processes cannot share a kvs watch; create it after the fork")
-        try:
-            change = next(self._changes)
-        except StopIteration:
-            # An exception, such as a KeyboardInterrupt, has ended the generator.
-            self._changes = self._stream.changes()
-            return None
-        # A node begins with a reset, and sends "ready" after every commit.
-        if not change or {"reset": self._is_new, "ready": self._is_ready}.get(change.type):
-            return None
-        self._is_new = False
-        if change.type in ("reset", "ready"):
-            self._is_ready = change.type == "ready"
+        with self._reading:
+            change = self._driver.run(self._reader.next())
+        if not change:
+            self.close()
+            raise StopIteration
         return change
 
     def close(self) -> None:
         """Closes the watch. Another thread or a signal handler may call this. An iteration that is
         waiting then ends with the node's next heartbeat, which takes up to 3 seconds.
         """
-        self._stream.is_closed = True
-        with suppress(ValueError):  # it is running
-            self._changes.close()
+        self._reader.stream.is_closed = True
+        if not self._reading.locked():
+            self._reader.stream.disconnect()
 
     def __enter__(self) -> Watch:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.close()
+
+
+class Reader:
+    """Turns a stream into what a watch yields.
+
+    A node hangs up on a reader that stalls, and cannot resume in the middle of the current values.
+    So this reads all of them before it returns the first.
+    """
+
+    def __init__(self, nodes: Nodes, prefix: str, changes_only: bool) -> None:
+        self.stream = Stream(nodes, prefix, is_mirror=not changes_only)
+        self._changes_only, self._awaits_ready = changes_only, not changes_only
+        self._is_first = True
+        self._changes: deque[Change] = deque()
+
+    async def start(self) -> None:
+        await self.stream.receive()
+        self.stream.has_started = True
+
+    async def next(self) -> Change | None:
+        """Returns None once the stream is closed."""
+        while self._awaits_ready or not self._changes:
+            if not (change := await self.stream.next()):
+                break
+            self._add(change)
+        self._is_first = False
+        return None if self.stream.is_closed else self._changes.popleft()
+
+    def _add(self, change: Change) -> None:
+        if change.type == "reset" and not self._changes_only:
+            self._awaits_ready = True
+            # A node begins with a reset, when the caller has nothing to forget.
+            self._changes = deque([] if self._is_first else [change])
+        elif change.type != "ready":
+            self._changes.append(change)
+        elif self._awaits_ready:  # a node also sends it after every commit
+            self._awaits_ready = False
+            self._changes.append(change)
 
 
 class Stream:
@@ -107,55 +132,80 @@ class Stream:
         self.is_closed = False
         # Until the call that has created the stream returns, it gives up like any other call.
         self.has_started = bool(position)
+        self._deadline = time.monotonic() + nodes.retry_for
+        self._connection: _Connection | None = None
 
-    def changes(self) -> Generator[Change | None, None, None]:
-        """Yields None for any other message, such as the first of a connection."""
-        nodes = self._nodes
-        deadline = time.monotonic() + nodes.retry_for
-        self.node = nodes.best_for_watch(self.node)
+    async def next(self) -> Change | None:
+        """Returns None once the stream is closed."""
         while not self.is_closed:
-            self.is_live = False
+            event = await self.receive()
+            if (name := event.get("event", "")) in TYPES:
+                return _change(name, json.loads(event["data"]))
+        return None
+
+    async def receive(self) -> dict[str, str]:
+        """Returns the next event, such as a heartbeat, or nothing if the stream is closed."""
+        while not self.is_closed:
             try:
-                for event in self._events(self.node):
-                    self.position, name = event.get("id", self.position), event.get("event", "")
-                    self.is_live |= name == "ready" or not self._is_mirror
-                    yield _change(name, json.loads(event["data"])) if name in TYPES else None
-                continue
+                event = await self._receive_once()
             except Error as error:
-                has_worked, self.is_live = self.is_live, False
-                is_retried = error._is_temporary and time.monotonic() < deadline
-                if not (nodes.may_pass(error) if self.has_started else is_retried):
-                    raise
-                if not error._is_temporary:
-                    LOG.warning("a kvs watch is interrupted: %s", error)
-                    time.sleep(20 * PAUSE)
-            time.sleep(5 * PAUSE)
-            # Only the same node can resume the stream. The client's calls stay where they are.
-            can_resume = has_worked and nodes.state(self.node).has_answered
-            self.node = nodes.best_for_watch(self.node if can_resume else nodes.after(self.node))
+                await self._recover(error)
+            except BaseException:
+                self.disconnect()
+                raise
+            else:
+                self.position = event.get("id", self.position)
+                self.is_live |= event.get("event") == "ready" or not self._is_mirror
+                return event
+        return {}
 
-    def _events(self, node: int) -> Iterator[dict[str, str]]:
-        """Yields the events of one connection, until the stream is closed or has moved."""
-        nodes, best, has_ended = self._nodes, node, threading.Event()
+    def disconnect(self) -> None:
+        connection, self._connection, self.is_live = self._connection, None, False
+        if connection:
+            connection.has_ended.set()
+            connection.events.close()
 
-        def look_around() -> None:
-            nonlocal best
-            while not has_ended.wait(2 * PROBE_INTERVAL):
-                best = nodes.best_for_watch(node)
+    async def _receive_once(self) -> dict[str, str]:
+        nodes = self._nodes
+        nodes.check_open()
+        if self._connection and self._connection.best != self.node:
+            self.node = self._connection.best
+            self.disconnect()
+        if not (connection := self._connection):
+            self.node = await nodes.best_for_watch(self.node)
+            timeout = max(nodes.timeout, SILENCE_MAX)
+            events = await nodes.endpoint(self.node).stream(self._path, timeout, self.position)
+            connection = self._connection = _Connection(events, self.node, Event())
+            if nodes.count > 1:
+                nodes.driver.spawn(partial(_look_around, nodes, self.node, connection))
+        return await connection.events.next()
 
-        if nodes.count > 1:
-            threading.Thread(target=look_around, daemon=True).start()
-        endpoint, timeout = nodes.endpoints[node], max(nodes.timeout, SILENCE_MAX)
-        try:
-            with endpoint.send("GET", self._path, timeout, {"Last-Event-ID": self.position}) as got:
-                for event in parse_events(got):
-                    if self.is_closed or best != node:
-                        self.node = best
-                        return
-                    yield event
-            raise endpoint.unavailable("the stream ended")
-        finally:
-            has_ended.set()
+    async def _recover(self, error: Error) -> None:
+        """Chooses the node for the next connection, or gives up."""
+        nodes, has_worked = self._nodes, self.is_live
+        self.disconnect()
+        is_retried = error._is_temporary and time.monotonic() < self._deadline
+        if not (nodes.may_pass(error) if self.has_started else is_retried):
+            raise error
+        if not error._is_temporary:
+            LOG.warning("a kvs watch is interrupted: %s", error)
+            await nodes.driver.sleep(20 * PAUSE)
+        await nodes.driver.sleep(5 * PAUSE)
+        # Only the same node can resume the stream. The client's calls stay where they are.
+        if not (has_worked and (await nodes.state(self.node)).has_answered):
+            self.node = nodes.after(self.node)
+
+
+@dataclass
+class _Connection:
+    events: Events
+    best: int  # the node to which the stream should move
+    has_ended: Event
+
+
+async def _look_around(nodes: Nodes, node: int, connection: _Connection) -> None:
+    while not (await nodes.driver.wait(connection.has_ended, 2 * PROBE_INTERVAL) or nodes.is_closed):
+        connection.best = await nodes.best_for_watch(node)
 
 
 def _change(name: str, data: dict[str, Any]) -> Change:

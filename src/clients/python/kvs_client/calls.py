@@ -1,0 +1,223 @@
+"""The calls that make requests. `AsyncClient` inherits them, and `Client` blocks on them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from typing import Any
+from urllib.parse import quote
+
+from .error import Error, ignoring
+from .nodes import Nodes
+from .retry import Kind, Reply, Request, send
+from .txn import Steps, run_txn
+from .update import Update
+from .value import (
+    Entry,
+    Expected,
+    Object,
+    Revision,
+    Swap,
+    Version,
+    as_json,
+    as_patch,
+    decode,
+    duration,
+    encode,
+    entry_of,
+    expectation,
+    is_strong,
+    revision_of,
+    version_of,
+)
+
+
+class Calls:
+    def __init__(self, nodes: Nodes) -> None:
+        self._nodes = nodes
+        self._updates: dict[tuple[int, str], list[Update]] = {}  # by process and key, oldest first
+
+    async def get(self, key: str, default: Any = None) -> Any:
+        """Returns the value of `key`, or `default` if it has none. Text becomes a `str`, JSON is
+        parsed, and anything else becomes `bytes`.
+        """
+        found = await self._read(key)
+        return decode(found) if found else default
+
+    async def read(self, key: str) -> Entry | None:
+        """Returns the value of `key` with its version and its expiry, or None if it has no value."""
+        found = await self._read(key)
+        return entry_of(found) if found else None
+
+    async def put(self, key: str, value: Any, ttl: float | None = None) -> Version | None:
+        """Stores a value, which expires after `ttl` seconds if that is given. Returns the new
+        version, or None if the write succeeded but its first response was lost.
+        """
+        path = f"/kv/{quote(key)}" + ("" if ttl is None else f"?ttl={duration(ttl)}")
+        request = Request("PUT", path, Kind.WRITE, is_strong(key), encode(value))
+        return await self._write(key, request)
+
+    async def delete(self, key: str) -> None:
+        """Deletes `key` if it exists."""
+        with ignoring("key_not_found"):
+            await self._write(key, self._request("DELETE", "kv", key, "", Kind.WRITE))
+
+    async def delete_if(self, key: str, expected: Expected) -> Swap:
+        """Deletes `key` if it has the expected version, uuid or timestamp. If it does not, the
+        result is falsy and has the current value. That is not an error.
+        """
+        with ignoring("key_not_found"):
+            return await self._try_swap(key, expected, {"delete": True})
+        return Swap(True)
+
+    async def cas(
+        self, key: str, expected: Expected, value: Any, ttl: float | None = None
+    ) -> Swap:
+        """Stores a value if `key` has the expected version, uuid or timestamp. Pass None to expect
+        that the key does not exist. The value expires after `ttl` seconds if that is given.
+
+        If the key is not as expected, the result is falsy and has the current value. That is not an
+        error.
+        """
+        return await self._try_swap(key, expected, encode(value).fields(duration(ttl)))
+
+    async def increment(self, key: str, by: int = 1, ttl: float | None = None) -> int:
+        """Adds `by` to a JSON integer, and returns the sum. An existing key keeps its expiry. A
+        missing key counts from zero, and expires after `ttl` seconds.
+
+        Fails with `not_json` or `patch_failed` if the value is not an integer.
+        """
+        count = await self.patch(key, [{"op": "increment", "path": "", "by": by}], ttl)
+        if not isinstance(count, int):
+            raise Error("outcome_unknown", "the increment has counted, but the sum was lost")
+        return count
+
+    async def patch(self, key: str, patch: Object | Steps, ttl: float | None = None) -> Any:
+        """Edits a JSON value with a dict of fields to set (None removes a field), or with a list of
+        JSON Patch operations. An existing key keeps its expiry. A missing key starts as an empty
+        dict, and expires after `ttl` seconds.
+
+        Returns the new value, or None if it exceeds 64 KiB or the first response was lost. Fails
+        with `not_json` if the value is not JSON, with `patch_failed` if an operation does not fit
+        the value, and with `precondition_failed` if a `test` operation fails.
+        """
+        # A node would apply a TTL to an existing key too, so only a creating request has one.
+        exists, lifetime = True, duration(ttl)
+        while True:
+            query = "" if exists else f"?ttl={lifetime}"
+            request = self._request("PATCH", "kv", key, query, Kind.CONDITIONAL)
+            request.body = as_patch(patch)
+            if ttl is not None:
+                request.headers["If-Match" if exists else "If-None-Match"] = "*"
+            try:
+                return (await self._send_write(key, request)).body.get("data")
+            except Error as error:
+                is_test = ttl is None or exists == bool(error.current)
+                if error.code != "precondition_failed" or is_test:
+                    raise
+            exists = not exists
+
+    async def touch(self, key: str, ttl: float | None) -> bool:
+        """Makes `key` expire `ttl` seconds from now, or removes its expiry if `ttl` is None. This
+        gives the key a new version. Returns whether the key exists.
+        """
+        query = f"?ttl={duration(ttl) or 'none'}"
+        with ignoring("key_not_found"):
+            await self._write(key, self._request("POST", "touch", key, query, Kind.CONDITIONAL))
+            return True
+        return False
+
+    async def history(self, key: str) -> Sequence[Revision]:
+        """Returns the revisions of `key` that the node has kept, newest first."""
+        request = Request("GET", f"/history/{quote(key)}", Kind.READ, is_strong(key))
+        with ignoring("key_not_found"):
+            reply = await send(self._nodes, request)
+            return [revision_of(one) for one in reply.body["revisions"]]
+        return []
+
+    async def list(
+        self, prefix: str, *, versions: bool = False, limit: int | None = None, quorum: bool = False
+    ) -> dict[str, Any]:
+        """Returns a dict of the keys under `prefix` and their values, in key order. The result is
+        not a snapshot: keys can change while they are being listed.
+
+        - `versions` returns an `Entry` for each key, as `read` does.
+        - `limit` returns only so many keys.
+        - `quorum` asks the voters instead of the node's own copy, so that the result includes every
+          acknowledged write. The prefix must be under `strong/`.
+        """
+        if limit is not None and limit < 1:
+            raise ValueError("limit must be at least 1")
+        seen, left = self._nodes.seen.under(prefix), limit or math.inf
+        path = f"/scan/{quote(prefix)}?values=true" + ("&consistency=quorum" if quorum else "")
+        values: Object = {}
+        page: Object = {"next": ""}
+        while "next" in page and left > 0:
+            query = f"&limit={min(left, 1000)}&after={quote(page['next'])}"
+            request = Request("GET", path + query, Kind.READ, is_strong(f"{prefix}/"), seen=seen)
+            page = (await send(self._nodes, request)).body
+            for item in page["items"]:
+                values[item["key"]] = entry_of(item) if versions else decode(item)
+            left -= len(page["items"])
+        return values
+
+    async def txn(
+        self, compare: Steps = (), success: Steps = (), failure: Steps = ()
+    ) -> dict[str, Any]:
+        """Runs a transaction as `kvs txn --help` describes it, and returns a dict with `succeeded`
+        and `results`. The transaction never runs twice, even if the client retries the request.
+
+        A comparison's `expected` can also be anything that `cas` accepts, such as `entry.version`.
+        """
+        return await run_txn(self._nodes, compare, success, failure)
+
+    async def is_connected(self) -> bool:
+        """Whether the node that serves this client's local keys is connected to another member (or
+        to a hub, if the node is a site). This is false if no node answers.
+        """
+        return await self._nodes.is_connected(self._nodes.starting_at(self._nodes.current()))
+
+    def _request(self, method: str, route: str, key: str, query: str, kind: Kind) -> Request:
+        """Begins a request for which the node must have this client's last write of `key`."""
+        path = f"/{route}/{quote(key)}{query}"
+        return Request(method, path, kind, is_strong(key), seen=self._nodes.seen.of([key]))
+
+    async def _read(
+        self,
+        key: str,
+        parse_float: Callable[[str], float] | None = None,
+        retry_for: float | None = None,
+    ) -> Object | None:
+        request = self._request("GET", "kv", key, "?format=envelope", Kind.READ)
+        request.parse_float, request.retry_for = parse_float, retry_for
+        with ignoring("key_not_found"):
+            return (await send(self._nodes, request)).body
+        return None
+
+    async def _write(self, key: str, request: Request) -> Version | None:
+        reply = await self._send_write(key, request)
+        return version_of(reply.body) if reply.body else None
+
+    async def _send_write(self, key: str, request: Request) -> Reply:
+        reply = await send(self._nodes, request)
+        self._nodes.seen.remember([key], reply.seen)
+        return reply
+
+    async def _swap(
+        self, key: str, expected: Expected, change: Object, query: str
+    ) -> Version | None:
+        request = self._request("POST", "cas", key, query, Kind.CONDITIONAL)
+        request.body = as_json({"expected": expectation(expected), **change})
+        return await self._write(key, request)
+
+    async def _try_swap(self, key: str, expected: Expected, change: Object) -> Swap:
+        try:
+            return Swap(True, await self._swap(key, expected, change, ""))
+        except Error as error:
+            if error.code != "precondition_failed":
+                raise
+            current = error.current
+        # A large value is omitted. If the token may not read it, so is its size.
+        if current and current.get("omitted") and "size" in current:
+            current = await self._read(key)
+        return Swap(False, version_of(current), decode(current)) if current else Swap(False)

@@ -1,0 +1,182 @@
+"""The driver of `AsyncClient`, which uses aiohttp.
+
+Calls and watches run in the caller's event loop. Locks, mirrors and probes have to go on while that
+loop is stalled, or after it has ended. They are tasks of a second loop, whose one thread serves all
+clients of the process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import os
+import selectors
+import ssl
+import threading
+from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, TypeVar
+from urllib.parse import SplitResult
+
+import aiohttp
+from yarl import URL
+
+from .driver import Event, Failure, NotSent
+from .fork import GUARD
+
+_T = TypeVar("_T")
+
+# A larger body may not fit into the socket's buffer, and aiohttp has no timeout for sending.
+SMALL_BODY_MAX = 8192
+
+_ERRORS = aiohttp.ClientError, asyncio.TimeoutError, OSError
+_BACKGROUND: dict[int, asyncio.AbstractEventLoop] = {}  # by process
+# The garbage collector must not end these: it would drop a task, and complain about a session.
+_IN_USE: set[Future[None] | aiohttp.ClientSession] = set()
+
+
+class AsyncioDriver:
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self._tls = tls
+        self._sessions: dict[
+            asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[None, None]]
+        ] = {}
+
+    async def send(
+        self,
+        node: SplitResult,
+        method: str,
+        path: str,
+        headers: dict[str, str],
+        body: bytes | None,
+        timeout: float,
+    ) -> _Response:
+        loop = asyncio.get_running_loop()
+        session = self._sessions[loop][0] if loop in self._sessions else await self._open(loop)
+        is_large = len(body or b"") > SMALL_BODY_MAX
+        request = session.request(
+            method,
+            URL(f"{node.scheme}://{node.netloc}{node.path}{path}", encoded=True),
+            headers=headers,
+            data=io.BytesIO(body) if body and is_large else body,
+            allow_redirects=False,
+            timeout=aiohttp.ClientTimeout(connect=timeout, sock_read=timeout),
+        )
+        try:
+            return _Response(await (asyncio.wait_for(request, timeout) if is_large else request))
+        except _ERRORS as cause:
+            raise _as_failure(cause) from cause
+
+    async def sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def wait(self, event: Event, seconds: float | None = None) -> bool:
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+
+        def wake() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(woken.cancel)
+
+        event.listeners.add(wake)
+        try:
+            if not event.is_set():
+                await asyncio.wait([woken], timeout=seconds)
+        finally:
+            event.listeners.remove(wake)
+        return event.is_set()
+
+    def spawn(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        loop = _background_loop()
+        task = asyncio.run_coroutine_threadsafe(work(), loop)
+        _IN_USE.add(task)
+        task.add_done_callback(_IN_USE.remove)
+        task.add_done_callback(Future.result)  # this logs an exception
+
+    def run(self, work: Coroutine[Any, Any, _T]) -> _T:
+        return asyncio.run_coroutine_threadsafe(work, _background_loop()).result()
+
+    async def close(self) -> None:
+        sessions, self._sessions = self._sessions, {}
+        if own := sessions.get(asyncio.get_running_loop()):
+            await own[1].aclose()
+
+    async def _open(self, loop: asyncio.AbstractEventLoop) -> aiohttp.ClientSession:
+        session = aiohttp.ClientSession(
+            # Calls that wait on a node would fill any limit, and hold up the others.
+            connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=[_send_once],
+            skip_auto_headers=["Accept-Encoding", "Content-Type"],
+        )
+        closer = _close_later(session)
+        with GUARD:
+            in_use = {it: pair for it, pair in self._sessions.items() if not it.is_closed()}
+            self._sessions = {**in_use, loop: (session, closer)}
+        await closer.__anext__()
+        return session
+
+
+async def _close_later(session: aiohttp.ClientSession) -> AsyncGenerator[None, None]:
+    """An event loop closes a generator when the loop ends, or when the generator is dropped."""
+    pid = os.getpid()
+    _IN_USE.add(session)
+    try:
+        yield
+    finally:
+        if os.getpid() == pid:  # a forked process must leave its parent's connections alone
+            _IN_USE.remove(session)
+            await session.close()
+
+
+async def _send_once(
+    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """If aiohttp saw its own error, it would repeat a put or a delete, and hide that it is in doubt."""
+    try:
+        return await send(request)
+    except _ERRORS as cause:
+        raise _as_failure(cause) from cause
+
+
+def _as_failure(cause: Exception) -> Failure:
+    is_unsent = isinstance(cause, (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError))
+    return (NotSent if is_unsent else Failure)(str(cause) or "timed out")
+
+
+class _Response:
+    def __init__(self, response: aiohttp.ClientResponse) -> None:
+        self._response, self.status = response, response.status
+        self.headers: Mapping[str, str] = response.headers
+
+    async def read_all(self) -> bytes:
+        try:
+            return await self._response.read()
+        except _ERRORS as cause:
+            raise _as_failure(cause) from cause
+
+    async def read_some(self) -> bytes:
+        try:
+            return await self._response.content.readany()
+        except _ERRORS as cause:
+            raise _as_failure(cause) from cause
+
+    def close(self) -> None:
+        # Closing TLS in good order would wait for a node that may never answer.
+        if (connection := self._response.connection) and connection.transport:
+            connection.transport.abort()
+        self._response.close()
+
+
+def _background_loop() -> asyncio.AbstractEventLoop:
+    with GUARD:
+        if (pid := os.getpid()) not in _BACKGROUND:
+            # With epoll, a forked process that closed its copy of a socket would unregister ours.
+            selector = getattr(selectors, "PollSelector", selectors.DefaultSelector)()
+            loop = asyncio.SelectorEventLoop(selector)
+            # The thread holds on to what is in use, because the interpreter's exit frees globals.
+            run = lambda _: loop.run_forever()
+            threading.Thread(target=run, args=[_IN_USE], name="kvs", daemon=True).start()
+            _BACKGROUND[pid] = loop
+        return _BACKGROUND[pid]
