@@ -671,9 +671,8 @@ def table(language):
     if language != "cli":
         # This case waits for a lock to expire, so it starts first.
         yield (a_holder_that_is_cut_off_stops_before_the_next_begins,)
-    if language in ("go", "javascript", "python", "asyncio", "rust", "cli"):
-        yield a_slow_reader_gets_each_value_once_and_then_the_changes, "at the start"
-        yield a_slow_reader_gets_each_value_once_and_then_the_changes, "after a reset"
+    for when in ["at the start", "after a reset"]:
+        yield a_slow_reader_gets_each_value_once_and_then_the_changes, when
     for fault, calls in FAULTS.items():
         thens = ["another node"] if fault == "refused" else ["same node", "another node"]
         for call, kind, then in itertools.product(calls, ["local", "strong"], thens):
