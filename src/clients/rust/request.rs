@@ -114,6 +114,11 @@ impl Request {
         self
     }
 
+    /// Keeps the request from failing over if `is_pinned`.
+    pub fn pinned_if(self, is_pinned: bool) -> Self {
+        Self { is_pinned: self.is_pinned || is_pinned, ..self }
+    }
+
     /// Makes the request depend on a version, if one is given.
     pub fn if_uuid(self, uuid: Option<Uuid>) -> Self {
         match uuid {

@@ -70,6 +70,18 @@ fn a_fault_that_needs_an_operator_is_reported_at_once() {
     }
 }
 
+/// Another node would store the write a second time.
+#[test]
+fn the_retry_of_a_local_write_never_reaches_another_node() {
+    let urls = format!("{DEAD},{}", stand_in(|_, client| refuse(client, 403, "forbidden")));
+    let options = ["--url", &urls, "--uuid", "01a20695-77a2-7363-9f57-468ec2e1b55d"];
+    for command in
+        [&["put", "a", "1"][..], &["cas", "a", "1", "--expect-value", "0"], &["del", "a"]]
+    {
+        kvs([command, &options].concat()).failed(3, &["cannot reach"]);
+    }
+}
+
 #[test]
 fn commands_that_would_wait_forever_fail_if_no_node_is_running() {
     let urls = format!("{DEAD},http://127.0.0.2:1");
