@@ -134,7 +134,9 @@ assert calls(kvs_client.AsyncClient) == calls(kvs_client.Client)
 """
 
 ASYNC_LOST_LOCK = """
-import asyncio, kvs_client
+import asyncio, logging, kvs_client
+
+logging.disable()
 
 # The locks last long, so only this ends them, and not a stall of the machine.
 def lose(*locks):
@@ -173,6 +175,11 @@ async def ignores_it(lock, task):
     except asyncio.CancelledError:
         pass
 
+async def swallows_it_once(lock, task):
+    lock._ttl = 1  # which shortens the time until the next cancellation
+    await ignores_it(lock, task)
+    await forever()
+
 async def has_had_a_timeout(lock, task):
     asyncio.get_running_loop().call_soon(task.cancel)
     try:
@@ -204,7 +211,8 @@ async def loses_it_while_cleaning_up(lock, task):
         await waits(lock, task)
 
 async def main():
-    for work in [waits, waits_for_other_tasks, ignores_it, has_had_a_timeout, loses_two_locks]:
+    alone = [waits, waits_for_other_tasks, ignores_it, swallows_it_once, has_had_a_timeout]
+    for work in [*alone, loses_two_locks]:
         assert await outcome(work) == "lock_lost", work
     for work in [is_cancelled_as_well, loses_it_while_cleaning_up]:
         assert await outcome(work) == "cancelled", work
@@ -297,8 +305,24 @@ check_closed(lambda: db.get("closing"), lambda: mirror.all(), lambda: [*watch])
 async def main():
     async with kvs_client.AsyncClient(timeout=90) as db:
         mirror = await db.mirror("closing")
+        watch = await db.watch("quiet", changes_only=True).__aenter__()
+        waiting = asyncio.ensure_future(watch.__anext__())
         await db.put("closing", 2)
+    assert (await asyncio.gather(waiting, return_exceptions=True))[0].code == "closed"
     await asyncio.to_thread(check_closed, lambda: asyncio.run(db.get("a")), lambda: mirror.all())
+
+asyncio.run(main())
+"""
+
+ASYNC_DEAD_CONNECTION = """
+import asyncio, kvs_client
+
+db = kvs_client.AsyncClient(timeout=90, retry_for=0)
+
+async def main():
+    await db.get("a")
+    kvs_client.Client(timeout=90).get("hang-up")
+    assert await db.cas("a", None, 1)
 
 asyncio.run(main())
 """
@@ -420,6 +444,13 @@ def test_waiting_calls_hold_up_no_other_and_need_no_threads(run, node):
         proxy.lasting_fault = hold_back
         run(ASYNC_CROWD, proxy.url)
         is_over.set()
+
+
+def test_a_connection_that_was_closed_while_the_loop_stalled_is_not_used(run, node):
+    with Proxy(node) as proxy:
+        hang_up = lambda request: proxy.hang_up(but=request.connection) or request.forward()
+        proxy.inject(hang_up, lambda request: "hang-up" in request.path)
+        run(ASYNC_DEAD_CONNECTION, proxy.url)
 
 
 def test_an_asyncio_client_outlasts_event_loops_and_forks(run):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
@@ -90,8 +89,7 @@ class AsyncClient(Calls):
         lock = Lock(self._nodes, key, ttl)
         try:
             await lock._acquire(timeout)
-            interrupt = Interrupt()
-            guard = asyncio.create_task(_guard(lock, interrupt))
+            interrupt = Interrupt(lock)
             try:
                 yield lock
             except BaseException as error:
@@ -99,8 +97,6 @@ class AsyncClient(Calls):
                     raise
             else:
                 interrupt.end(None)
-            finally:
-                guard.cancel()
             was_held = lock.held
         finally:
             await lock._give_up()
@@ -118,17 +114,14 @@ class AsyncClient(Calls):
         await self.close()
 
 
-async def _guard(lock: Lock, interrupt: Interrupt) -> None:
-    await lock._await_loss()
-    interrupt.fire()
-
-
 class AsyncWatch:
     """Like `Watch`. It ends when you close it or drop it. Cancelling a wait loses no change."""
 
     def __init__(self, reader: Reader) -> None:
         self._feed = _Feed(reader)
-        weakref.finalize(self, self._feed.stop).atexit = False
+
+    def __del__(self) -> None:
+        self.close()
 
     def close(self) -> None:
         self._feed.stop()

@@ -18,8 +18,10 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 from urllib.parse import SplitResult
+from weakref import WeakSet
 
 import aiohttp
+from urllib3.util import wait_for_read
 from yarl import URL
 
 from .driver import Event, Failure, NotSent
@@ -39,9 +41,7 @@ _IN_USE: set[Future[None] | aiohttp.ClientSession] = set()
 class AsyncioDriver:
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
-        self._sessions: dict[
-            asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, AsyncGenerator[None, None]]
-        ] = {}
+        self._sessions: dict[asyncio.AbstractEventLoop, _Session] = {}
 
     async def send(
         self,
@@ -53,20 +53,24 @@ class AsyncioDriver:
         timeout: float,
     ) -> _Response:
         loop = asyncio.get_running_loop()
-        session = self._sessions[loop][0] if loop in self._sessions else await self._open(loop)
+        session = self._sessions.get(loop) or await self._open(loop)
         is_large = len(body or b"") > SMALL_BODY_MAX
-        request = session.request(
-            method,
-            URL(f"{node.scheme}://{node.netloc}{node.path}{path}", encoded=True),
-            headers=headers,
-            data=io.BytesIO(body) if body and is_large else body,
-            allow_redirects=False,
-            timeout=aiohttp.ClientTimeout(connect=timeout, sock_read=timeout),
-        )
+        # The extra second lets a failure to connect come first.
+        total = timeout + 1 if is_large else None
         try:
-            return _Response(await (asyncio.wait_for(request, timeout) if is_large else request))
+            response = await session.http.request(
+                method,
+                URL(f"{node.scheme}://{node.netloc}{node.path}{path}", encoded=True),
+                headers=headers,
+                data=io.BytesIO(body) if body and is_large else body,
+                allow_redirects=False,
+                timeout=aiohttp.ClientTimeout(total=total, connect=timeout, sock_read=timeout),
+            )
         except _ERRORS as cause:
             raise _as_failure(cause) from cause
+        if response.connection:  # more is to come
+            session.unfinished.add(response)
+        return _Response(response)
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -100,25 +104,53 @@ class AsyncioDriver:
     async def close(self) -> None:
         sessions, self._sessions = self._sessions, {}
         if own := sessions.get(asyncio.get_running_loop()):
-            await own[1].aclose()
+            await own.closer.aclose()
 
-    async def _open(self, loop: asyncio.AbstractEventLoop) -> aiohttp.ClientSession:
-        session = aiohttp.ClientSession(
-            # Calls that wait on a node would fill any limit, and hold up the others.
-            connector=aiohttp.TCPConnector(limit=0, ssl=self._tls or True),
+    async def _open(self, loop: asyncio.AbstractEventLoop) -> _Session:
+        session = _Session(self._tls)
+        with GUARD:
+            in_use = {it: other for it, other in self._sessions.items() if not it.is_closed()}
+            self._sessions = {**in_use, loop: session}
+        await session.closer.__anext__()
+        return session
+
+
+class _Session:
+    """A client's connections in one event loop."""
+
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        self.http = aiohttp.ClientSession(
+            connector=_Connector(tls),
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=[_send_once],
             skip_auto_headers=["Accept-Encoding", "Content-Type"],
         )
-        closer = _close_later(session)
-        with GUARD:
-            in_use = {it: pair for it, pair in self._sessions.items() if not it.is_closed()}
-            self._sessions = {**in_use, loop: (session, closer)}
-        await closer.__anext__()
-        return session
+        self.unfinished: WeakSet[aiohttp.ClientResponse] = WeakSet()
+        self.closer = _close_later(self.http, self.unfinished)
 
 
-async def _close_later(session: aiohttp.ClientSession) -> AsyncGenerator[None, None]:
+class _Connector(aiohttp.TCPConnector):
+    def __init__(self, tls: ssl.SSLContext | None) -> None:
+        # Calls that wait on a node would fill any limit, and hold up the others.
+        super().__init__(limit=0, ssl=tls or True)
+        self._kvs_used: WeakSet[object] = WeakSet()
+
+    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
+        """A loop that has stalled has not noticed yet which idle connections were closed."""
+        while True:
+            connection = await super().connect(*arguments, **options)
+            if connection.protocol not in self._kvs_used:
+                self._kvs_used.add(connection.protocol)
+                return connection
+            socket = connection.transport and connection.transport.get_extra_info("socket")
+            if socket and not wait_for_read(socket, timeout=0):
+                return connection
+            connection.close()
+
+
+async def _close_later(
+    session: aiohttp.ClientSession, unfinished: WeakSet[aiohttp.ClientResponse]
+) -> AsyncGenerator[None, None]:
     """An event loop closes a generator when the loop ends, or when the generator is dropped."""
     pid = os.getpid()
     _IN_USE.add(session)
@@ -127,6 +159,9 @@ async def _close_later(session: aiohttp.ClientSession) -> AsyncGenerator[None, N
     finally:
         if os.getpid() == pid:  # a forked process must leave its parent's connections alone
             _IN_USE.remove(session)
+            # Closing the session alone would leave their readers waiting for ever.
+            for response in [*unfinished]:
+                _Response(response).close()
             await session.close()
 
 

@@ -81,10 +81,6 @@ class Lock:
             raise error
         self._grace = None
 
-    async def _await_loss(self) -> None:
-        while self.held:
-            await self._driver.wait(self._is_lost, self._time_left())
-
     async def _give_up(self) -> None:
         if self._pid == os.getpid():
             self._is_unwanted.set()

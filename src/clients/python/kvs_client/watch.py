@@ -64,7 +64,7 @@ class Watch:
             raise RuntimeError("processes cannot share a kvs watch; create it after the fork")
         with self._reading:
             change = self._driver.run(self._reader.next())
-        if not change:
+        if not change or self._reader.stream.is_closed:
             self.close()
             raise StopIteration
         return change
