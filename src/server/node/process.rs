@@ -117,18 +117,18 @@ impl Signals {
     pub(super) async fn stop(&mut self, reload: &[Arc<Notify>]) {
         loop {
             tokio::select! {
-                            biased;
-                            _ = self.terminate.recv() => return notify_systemd(&[NotifyState::Stopping]),
-                            _ = self.interrupt.recv() => return notify_systemd(&[NotifyState::Stopping]),
-                            _ = self.hang_up.recv() => {
-                                tracing::info!(
-                                    "SIGHUP: reloading certificates; other settings need a restart"
-                                );
-                                for part in reload {
-             part.notify_one();
+                biased;
+                _ = self.terminate.recv() => return notify_systemd(&[NotifyState::Stopping]),
+                _ = self.interrupt.recv() => return notify_systemd(&[NotifyState::Stopping]),
+                _ = self.hang_up.recv() => {
+                    tracing::info!(
+                        "SIGHUP: reloading certificates; other settings need a restart"
+                    );
+                    for part in reload {
+                        part.notify_one();
+                    }
+                }
             }
-                            }
-                        }
         }
     }
 }
