@@ -168,8 +168,12 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
     use std::sync::{Arc, OnceLock};
 
+    use parking_lot::Mutex;
+
     use super::*;
-    use crate::tests::canned::{Canned, conflict, open, overloaded, problem, response, version};
+    use crate::tests::canned::{
+        Canned, ORIGIN, UUID, conflict, open, overloaded, problem, response, version,
+    };
 
     fn args(ttl: u64, wait: Option<Duration>) -> Lock {
         Lock {
@@ -213,6 +217,34 @@ mod tests {
         lease.renew_now();
         timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
         assert!(explain_loss(&client, lease.why_lost().unwrap()).contains("it expired"));
+    }
+
+    #[tokio::test]
+    async fn a_holder_that_may_only_swap_knows_its_own_version_after_a_lost_response() {
+        let current = Arc::new(Mutex::new(UUID.to_owned()));
+        let (stored, renewals) = (current.clone(), AtomicUsize::new(0));
+        let node = Canned::new(move |request| {
+            let body: serde_json::Value = serde_json::from_str(&request.body).unwrap();
+            let (expected, mut stored) = (&body["expected"], stored.lock());
+            let envelope = |uuid: &str| version("l", "").replace(UUID, uuid);
+            if expected["absent"] == true && *stored == UUID {
+                return written();
+            } else if expected["text"].is_string() {
+                return response("403 Forbidden", "", &problem("forbidden", "no", ""));
+            } else if expected["uuid"] != *stored {
+                return response("412 Precondition Failed", "", &conflict(&envelope(&stored)));
+            }
+            let uuid = request.headers.iter().find_map(|it| it.strip_prefix("idempotency-key: "));
+            uuid.unwrap().clone_into(&mut stored);
+            let is_lost = renewals.fetch_add(1, SeqCst) == 0;
+            if is_lost { Vec::new() } else { response("200 OK", "", &envelope(&stored)) }
+        });
+        let lease =
+            take(&node.client(), &args(36_000, Some(Duration::from_secs(60)))).await.unwrap();
+        ORIGIN.clone_into(&mut current.lock());
+        lease.renew_now();
+        timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
+        assert_eq!(lease.why_lost().unwrap().code(), Some(Code::PreconditionFailed));
     }
 
     #[tokio::test]

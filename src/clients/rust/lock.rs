@@ -3,6 +3,9 @@
 //! A request for the lock can still succeed after its caller has given up. So a task makes the
 //! requests, waits for the result of the last request, and releases the lock if the caller no
 //! longer wants it.
+//!
+//! A renewal or a release expects the key to name its holder, which takes the permissions `read` and
+//! `write`. If the token lacks one of them, the holder expects its own latest version instead.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,10 +18,10 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
-use uuid::Uuid;
+use uuid::{Builder, Uuid};
 
-use crate::api::Written;
 use crate::api::code::Code;
+use crate::api::{Envelope, Written};
 use crate::error::{Error, Result};
 use crate::nodes::Nodes;
 use crate::request::{Kind, Request};
@@ -51,10 +54,40 @@ struct Lease {
     ttl: Duration,
     /// The key's value while this client holds it.
     holder: String,
+    versions: Mutex<OwnVersions>,
     /// Starts a renewal before it is due.
     renew_now: Notify,
     /// Why the current renewal has not succeeded.
     renewal_error: Mutex<Option<Error>>,
+}
+
+/// The versions of the key that this holder has written.
+struct OwnVersions {
+    /// Whether requests expect `latest`, because the token may not expect the holder's name.
+    are_expected: bool,
+    /// Until a write has succeeded, this matches no version.
+    latest: Uuid,
+    /// The uuids of the requests that may have replaced `latest`.
+    unconfirmed: Vec<Uuid>,
+}
+
+impl OwnVersions {
+    fn new() -> Self {
+        Self { are_expected: false, latest: Uuid::now_v7(), unconfirmed: Vec::new() }
+    }
+
+    fn confirm(&mut self, uuid: Uuid) {
+        self.latest = uuid;
+        self.unconfirmed.clear();
+    }
+
+    /// Returns the uuid for a request. It has no date, so the voters accept it whatever this
+    /// machine's clock shows. If they forget it, the request's condition makes a retry harmless.
+    fn next(&mut self) -> Uuid {
+        let uuid = Builder::from_random_bytes(Uuid::now_v7().into_bytes()).into_uuid();
+        self.unconfirmed.push(uuid);
+        uuid
+    }
 }
 
 impl Lock {
@@ -178,8 +211,9 @@ impl Lease {
             return Err(Error::invalid("`ttl` must be at least 1 s, so that it can be renewed"));
         }
         let holder = Uuid::now_v7().to_string();
+        let versions = Mutex::new(OwnVersions::new());
         let (renew_now, renewal_error) = (Notify::new(), Mutex::new(None));
-        Ok(Arc::new(Self { nodes, key, ttl, holder, renew_now, renewal_error }))
+        Ok(Arc::new(Self { nodes, key, ttl, holder, versions, renew_now, renewal_error }))
     }
 
     /// Returns `None` once the time is up or the caller is gone.
@@ -243,7 +277,7 @@ impl Lease {
 
     /// Returns whether the key now names this holder.
     async fn create(&self, wait: Duration, timeout: Duration) -> Result<bool> {
-        let mut request = self.request(&self.write(&json!({ "absent": true })));
+        let mut request = self.request(&json!({ "absent": true }), self.value());
         if wait.as_millis() > 0 {
             request.path = format!("{}?wait={}", request.path, duration::format(wait));
             // A frozen node must not use up the whole wait.
@@ -255,16 +289,29 @@ impl Lease {
             request = request.timeout(self.nodes.timeout + wait).retry_for(Duration::ZERO);
         }
         let Err(error) = self.swap(request).await else { return Ok(true) };
-        let problem = error.problem().filter(|_| error.is(Code::PreconditionFailed));
-        let holder = problem.ok_or(error)?.current.flatten().and_then(|it| it.text);
         // An earlier attempt may have taken the lock.
-        Ok(holder.as_deref() == Some(&self.holder))
+        if error.is(Code::PreconditionFailed) {
+            Ok(self.is_held_despite(&error))
+        } else {
+            Err(error)
+        }
+    }
+
+    /// Whether a failed condition shows that this holder has written the key's current version.
+    fn is_held_despite(&self, error: &Error) -> bool {
+        let current = error.problem().and_then(|problem| problem.current.flatten());
+        let Some(Envelope { uuid, text, .. }) = current else { return false };
+        let mut own = self.versions.lock();
+        if text.as_deref() == Some(&self.holder) || own.unconfirmed.contains(&uuid) {
+            own.latest = uuid;
+        }
+        own.latest == uuid
     }
 
     /// It is unknown when a new lease began, so this begins it again.
     async fn begin(self: &Arc<Self>) -> Result<Option<Lock>> {
         let began = Instant::now();
-        match self.swap(self.request(&self.renewal())).await {
+        match self.swap_own(self.value(), None).await {
             Ok(token) if began.elapsed() < self.ttl / 3 => {
                 let (renewed, held_until) = watch::channel(began + self.ttl * 2 / 3);
                 let task = tokio::spawn(self.clone().keep(began, renewed));
@@ -292,7 +339,7 @@ impl Lease {
     /// Returns false after a permanent error.
     async fn renew(&self) -> bool {
         loop {
-            let error = self.swap_within(self.ttl / 3, &self.renewal()).await.err();
+            let error = self.swap_own(self.value(), Some(self.ttl / 3)).await.err();
             self.renewal_error.lock().clone_from(&error);
             match error {
                 // A node in `read_only` mode may be back to normal in time.
@@ -303,22 +350,20 @@ impl Lease {
     }
 
     async fn release(self: Arc<Self>) -> Result<()> {
-        let body = json!({ "expected": { "text": self.holder }, "delete": true });
         let limit = (self.ttl / 3).min(self.nodes.retry_for.max(self.nodes.timeout));
-        self.swap_within(limit, &body).await.map(drop)
+        self.swap_own(json!({ "delete": true }), Some(limit)).await.map(drop)
     }
 
-    fn write(&self, expected: &Json) -> Json {
-        json!({ "expected": expected, "text": self.holder, "ttl": duration::format(self.ttl) })
+    fn value(&self) -> Json {
+        json!({ "text": self.holder, "ttl": duration::format(self.ttl) })
     }
 
-    fn renewal(&self) -> Json {
-        self.write(&json!({ "text": self.holder }))
-    }
-
-    fn request(&self, body: &Json) -> Request {
+    fn request(&self, expected: &Json, mut change: Json) -> Request {
+        if let Json::Object(fields) = &mut change {
+            fields.insert("expected".to_owned(), expected.clone());
+        }
         let (path, is_strong) = (key_path("cas", &self.key), self.key.is_strong());
-        let request = Request::new(Method::POST, path, Kind::Conditional, is_strong).json(body);
+        let request = Request::new(Method::POST, path, Kind::Conditional, is_strong).json(&change);
         // Another node would grant a local lock a second time.
         Request { is_pinned: !is_strong, ..request }
     }
@@ -329,12 +374,33 @@ impl Lease {
         time / u32::try_from(nodes).unwrap_or(u32::MAX)
     }
 
-    async fn swap_within(&self, limit: Duration, body: &Json) -> Result<Timestamp> {
-        let timeout = Some(self.share_of(limit));
-        self.swap(Request { timeout, retry_for: Some(limit), ..self.request(body) }).await
+    /// Makes a change if this client still holds the lock. `limit` replaces the client's timeouts.
+    async fn swap_own(&self, change: Json, limit: Option<Duration>) -> Result<Timestamp> {
+        let timeout = limit.map(|limit| self.share_of(limit));
+        loop {
+            let (version, uuid) = {
+                let mut own = self.versions.lock();
+                own.are_expected.then(|| (own.latest, own.next())).unzip()
+            };
+            let expected =
+                version.map_or_else(|| json!({ "text": self.holder }), |it| json!({ "uuid": it }));
+            let request = self.request(&expected, change.clone());
+            match self.swap(Request { uuid, timeout, retry_for: limit, ..request }).await {
+                Err(error) if version.is_none() && error.is(Code::Forbidden) => {
+                    self.versions.lock().are_expected = true;
+                }
+                // A renewal has succeeded, although its response was lost.
+                Err(error)
+                    if self.is_held_despite(&error)
+                        && version.is_some_and(|it| it != self.versions.lock().latest) => {}
+                swapped => return swapped,
+            }
+        }
     }
 
     async fn swap(&self, request: Request) -> Result<Timestamp> {
-        Ok(self.nodes.send::<Written<'_>>(request).await?.body?.timestamp)
+        let written = self.nodes.send::<Written<'_>>(request).await?.body?;
+        self.versions.lock().confirm(written.uuid);
+        Ok(written.timestamp)
     }
 }

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::commands::on;
 use crate::support::command::{binary, clean, finish, in_terminal};
+use crate::support::guarded::Guarded;
 use crate::support::{Node, SOON, Testbed};
 
 /// A shell with a child that runs for longer than any test waits.
@@ -98,6 +99,19 @@ async fn a_holder_on_another_node_is_reported_even_before_the_first_renewal() {
     drop(child.stdin.take());
     let (code, message) = ended(child).await;
     assert!(code == Some(1) && message.contains("another client"), "{code:?}: {message}");
+}
+
+#[tokio::test]
+async fn a_token_that_may_only_swap_or_only_write_can_hold_a_lock() {
+    let guarded = Guarded::new().await;
+    for key in ["l", "strong/l"] {
+        // Each run also shows that the one before has released the lock.
+        for scopes in [&["read:", "cas:"][..], &["cas:"], &["write:"], &["read:", "write:"]] {
+            let token = guarded.token(scopes, "1h");
+            let lock = ["lock", key, "--token", &token, "--ttl", "5m", "--wait", "1s"];
+            on(&guarded.node, &[&lock[..], &["--", "sh", "-c", "exit 7"]].concat()).expect(7);
+        }
+    }
 }
 
 #[tokio::test]
