@@ -172,7 +172,7 @@ mod tests {
 
     use super::*;
     use crate::tests::canned::{
-        Canned, ORIGIN, UUID, conflict, open, overloaded, problem, response, version,
+        Canned, ORIGIN, UUID, conflict, open, overloaded, problem, response, stranger, version,
     };
 
     fn args(ttl: u64, wait: Option<Duration>) -> Lock {
@@ -242,6 +242,21 @@ mod tests {
         let lease =
             take(&node.client(), &args(36_000, Some(Duration::from_secs(60)))).await.unwrap();
         ORIGIN.clone_into(&mut current.lock());
+        lease.renew_now();
+        timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
+        assert_eq!(lease.why_lost().unwrap().code(), Some(Code::PreconditionFailed));
+    }
+
+    #[tokio::test]
+    async fn only_a_failed_condition_ends_a_lease_early() {
+        let requests = AtomicUsize::new(0);
+        let node = Canned::new(move |_| match requests.fetch_add(1, SeqCst) {
+            0 | 1 => written(),
+            2 => stranger("404 Not Found", "", ""),
+            3 => response("401 Unauthorized", "", &problem("unauthenticated", "no", "")),
+            _ => response("412 Precondition Failed", "", &conflict("null")),
+        });
+        let lease = take(&node.client(), &args(36_000, None)).await.unwrap();
         lease.renew_now();
         timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
         assert_eq!(lease.why_lost().unwrap().code(), Some(Code::PreconditionFailed));

@@ -341,11 +341,18 @@ impl Lease {
         loop {
             let error = self.swap_own(self.value(), Some(self.ttl / 3)).await.err();
             self.renewal_error.lock().clone_from(&error);
-            match error {
+            let Some(error) = error else { return true };
+            let is_final = if self.nodes.is_interactive() {
+                // Stopping a command is costly, and the lease holds whatever else a node says.
+                error.is(Code::PreconditionFailed)
+            } else {
                 // A node in `read_only` mode may be back to normal in time.
-                Some(error) if self.outlasts(&error) || error.is_temporary() => sleep(PAUSE).await,
-                error => return error.is_none(),
+                !self.outlasts(&error) && !error.is_temporary()
+            };
+            if is_final {
+                return false;
             }
+            sleep(PAUSE).await;
         }
     }
 
