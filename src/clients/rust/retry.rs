@@ -153,7 +153,8 @@ impl Nodes {
             failures += 1;
             errors.insert(node, error.clone());
             let is_first_round = is_interactive && failures < choices;
-            let is_hopeless = is_interactive && !errors.values().any(|it| self.may_pass_soon(it));
+            let is_hopeless =
+                is_interactive && !self.may_pass_soon(self.best_answer(&errors).unwrap_or(&error));
             let is_over = !is_first_round && (is_late || is_hopeless);
             if doubt.is_some() && kind == Kind::Once {
                 break error;
@@ -182,13 +183,17 @@ impl Nodes {
             }
         };
         let doubt = doubt.filter(|_| !request.is_settled_by(&error));
-        // A dead host must not get the blame for the nodes that are running.
-        if is_interactive
-            && let Some(answer) = errors.values().find(|it| matches!(it, Error::Rejected(_)))
-        {
+        if is_interactive && let Some(answer) = self.best_answer(&errors) {
             error = answer.clone();
         }
         Err(Box::new(Failed { error, doubt, errors, uuid }))
+    }
+
+    /// Returns the answer that gives the most reason to wait. A dead host must neither get the blame
+    /// for the nodes that are running, nor delay their answer.
+    fn best_answer<'a>(&self, errors: &'a BTreeMap<usize, Error>) -> Option<&'a Error> {
+        let answers = errors.values().filter(|it| matches!(it, Error::Rejected(_)));
+        answers.min_by_key(|it| (!self.may_pass_soon(it), !self.may_pass(it)))
     }
 
     /// A lost majority or a full disk usually needs an operator, who should hear of it at once.

@@ -31,7 +31,7 @@ fn stand_in(mut answer: impl FnMut(usize, &TcpStream) + Send + 'static) -> Strin
 
 fn refuse(mut client: &TcpStream, status: u16, code: &str) {
     let body = json!({ "type": "", "title": "", "status": status, "code": code, "detail": "no" });
-    let retry = if status == 503 { "Retry-After: 1\r\n" } else { "" };
+    let retry = if status == 503 && code != "read_only" { "Retry-After: 1\r\n" } else { "" };
     let _ = write!(client, "HTTP/1.1 {status} No\r\n{retry}{HEADERS}\r\n\r\n{body}");
 }
 
@@ -62,12 +62,27 @@ fn a_dead_host_does_not_get_the_blame_for_nodes_that_are_catching_up() {
 #[test]
 fn a_fault_that_needs_an_operator_is_reported_at_once() {
     for code in ["no_quorum", "storage_full"] {
-        let url = stand_in(move |number, client| match number {
-            0 => refuse(client, 503, code),
-            _ => refuse(client, 403, "forbidden"),
-        });
-        kvs(["--url", &url, "get", "strong/a"]).failed(1, &[code]);
+        // A majority is usually lost because the other nodes are down.
+        for dead in ["", DEAD] {
+            let url = stand_in(move |number, client| match number {
+                0 => refuse(client, 503, code),
+                _ => refuse(client, 403, "forbidden"),
+            });
+            kvs(["--url", &format!("{dead},{url}"), "get", "strong/a"]).failed(1, &[code]);
+        }
     }
+}
+
+#[test]
+fn a_read_only_node_does_not_end_the_wait_for_another() {
+    let read_only = stand_in(|_, client| refuse(client, 503, "read_only"));
+    let restarting = stand_in(|number, client| match number {
+        0 => refuse(client, 503, "shutting_down"),
+        _ => refuse(client, 403, "forbidden"),
+    });
+    let urls = format!("{read_only},{restarting}");
+    let said = kvs(["--url", &urls, "lock", "strong/l", "--", "true"]).expect(1).err;
+    assert!(said.contains("forbidden"), "{said}");
 }
 
 /// Another node would store the write a second time.
