@@ -125,8 +125,10 @@ impl Nodes {
         let (mut doubt, mut errors) = (None, BTreeMap::new());
         let (mut failures, mut is_redated) = (0, false);
         let mut error = loop {
-            // The last node to get its turn may be slow, because no other node is left to try.
-            let has_alternative = choices > 1 && failures + 1 != choices;
+            // The last node to get its turn may be slow, unless an earlier one has asked for a retry.
+            let has_alternative = choices > 1
+                && (failures + 1 != choices
+                    || self.best_answer(&errors).is_some_and(|it| self.may_pass_soon(it)));
             let needs_check = is_interactive && has_alternative && self.answered() != Some(node);
             let unfinished = Unfinished { nodes: self, node, is_strong };
             let attempt = self.attempt(node, request, uuid, doubt.is_some(), needs_check).await;

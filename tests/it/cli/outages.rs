@@ -85,6 +85,17 @@ fn a_read_only_node_does_not_end_the_wait_for_another() {
     assert!(said.contains("forbidden"), "{said}");
 }
 
+#[test]
+fn a_frozen_node_does_not_hold_up_the_wait_for_another() {
+    let catching_up = stand_in(|number, client| match number {
+        0 | 1 => refuse(client, 503, "syncing"),
+        _ => refuse(client, 403, "forbidden"),
+    });
+    let frozen = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let urls = format!("{catching_up},http://{}", frozen.local_addr().expect("an address"));
+    kvs(["--url", &urls, "del", "a"]).failed(1, &["forbidden"]);
+}
+
 /// Another node would store the write a second time.
 #[test]
 fn the_retry_of_a_local_write_never_reaches_another_node() {
