@@ -213,7 +213,7 @@ pub(crate) fn content_type(response: &Response) -> Option<ContentType> {
 mod tests {
     use super::*;
     use crate::output::Format;
-    use crate::tests::canned::{Canned, NODE, open, response, run, stranger};
+    use crate::tests::canned::{Canned, NODE, open, overloaded, problem, response, run, stranger};
     use kvs_core::model::{Key, Prefix};
 
     fn key(text: &str) -> String {
@@ -271,6 +271,25 @@ mod tests {
             "{text}"
         );
         assert!(!error.is_in_doubt());
+    }
+
+    #[tokio::test]
+    async fn a_read_fails_over_from_a_node_with_an_internal_error() {
+        let broken = Canned::new(|_| response("500 Oops", "", &problem("internal", "no", "")));
+        let healthy = Canned::new(|_| response("200 OK", "", "value"));
+        let client = open(&format!("{},{}", broken.url, healthy.url));
+        assert_eq!(client.get("/kv/a").await.unwrap(), b"value");
+    }
+
+    #[tokio::test]
+    async fn only_a_strong_write_fails_over_from_an_overloaded_node() {
+        for (key, fails_over) in [("a", false), ("strong/a", true)] {
+            let busy = Canned::new(|_| overloaded());
+            let idle = Canned::new(|_| response("200 OK", "", ""));
+            let client = open(&format!("{},{}", busy.url, idle.url)).waiting(false);
+            let put = NodeRequest::write_key(Method::PUT, "/", &Key::parse(key).unwrap());
+            assert_eq!(client.send(put).await.is_ok(), fails_over, "{key}");
+        }
     }
 
     #[test]

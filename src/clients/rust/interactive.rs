@@ -7,6 +7,7 @@
 //! - A node must pass a short health check before its first request, if there is another to try.
 //! - Local and strong keys use the same node, and the client never returns to an earlier node by
 //!   itself. The requests of one command therefore stay together.
+//! - A read fails over after an internal error, and a strong write leaves an overloaded node.
 //! - A lock may be a local key.
 
 use std::fmt;

@@ -148,7 +148,11 @@ impl Nodes {
             }
             let awaits_token =
                 is_interactive && error.status() == Some(401) && self.may_pass(&error);
-            if !error.is_temporary() && !awaits_token {
+            // Another node may have what this one cannot read, or the room that this one lacks.
+            let suits_another = is_interactive
+                && (kind == Kind::Read && error.is(Code::Internal)
+                    || is_strong && error.is(Code::Overloaded));
+            if !(error.is_temporary() || awaits_token || suits_another) {
                 errors.clear();
                 break error;
             }
@@ -170,7 +174,7 @@ impl Nodes {
                 if matches!(error, Error::NotANode { .. }) {
                     break error;
                 }
-            } else if !(is_pinned || awaits_token || error.is_busy()) {
+            } else if !is_pinned && (suits_another || !(awaits_token || error.is_busy())) {
                 // A node that lacks one of our writes is still right for the other keys.
                 if !error.is(Code::NotSeenYet) {
                     self.leave(node, is_strong);
