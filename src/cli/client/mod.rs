@@ -160,11 +160,12 @@ impl Client {
         CliError::transport(Error::BadResponse { url, problem })
     }
 
-    fn explain_failure(&self, Failure { error, nodes, may_pass, uuid }: Failure) -> CliError {
+    fn explain_failure(&self, failure: Failure) -> CliError {
+        let Failure { error, nodes, is_in_doubt, may_pass, uuid } = failure;
         let mut error = self.explain(error);
-        if let Some(uuid) = uuid.filter(|_| error.is_in_doubt()) {
+        if let Some(uuid) = uuid.filter(|_| is_in_doubt) {
             error = error.with_uuid_to_repeat(uuid);
-        } else if nodes.len() > 1 && !error.is_in_doubt() {
+        } else if nodes.len() > 1 && !is_in_doubt {
             let describe = |(url, error): (String, Error)| match error {
                 Error::Rejected(_) => format!("{url}: {}", self.explain(error)),
                 Error::Tls { .. } => self.explain(error).to_string(),
@@ -290,6 +291,14 @@ mod tests {
             let put = NodeRequest::write_key(Method::PUT, "/", &Key::parse(key).unwrap());
             assert_eq!(client.send(put).await.is_ok(), fails_over, "{key}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_read_that_fails_everywhere_names_every_node() {
+        let proxy = Canned::new(|_| stranger("502 Bad Gateway", "", ""));
+        let client = open(&format!("http://127.0.0.1:1,{}", proxy.url));
+        let text = client.get("/kv/a").await.unwrap_err().to_string();
+        assert!(text.contains("refused") && text.contains("502"), "{text}");
     }
 
     #[test]

@@ -42,6 +42,8 @@ pub struct Failure {
     pub error: Error,
     /// The URL and the latest error of each node that was tried. Empty after a final answer.
     pub nodes: Vec<(String, Error)>,
+    /// Whether the request is a write that may have taken effect.
+    pub is_in_doubt: bool,
     /// Whether the same request may succeed later.
     pub may_pass: bool,
     /// The uuid of a strong write, with which it can be repeated on any node.
@@ -112,6 +114,7 @@ impl Client {
         };
         let url = |node| self.nodes.endpoint(node).url().to_owned();
         Err(Box::new(Failure {
+            is_in_doubt: failed.doubt.is_some(),
             may_pass: self.nodes.may_pass(&failed.error),
             error: failed.doubt.unwrap_or(failed.error),
             nodes: failed.errors.into_iter().map(|(node, error)| (url(node), error)).collect(),
