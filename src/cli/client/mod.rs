@@ -301,6 +301,21 @@ mod tests {
         assert!(text.contains("refused") && text.contains("502"), "{text}");
     }
 
+    #[tokio::test]
+    async fn the_last_token_is_kept_while_its_file_is_unusable() {
+        let (node, dir) =
+            (Canned::new(|_| response("200 OK", "", "")), tempfile::tempdir().unwrap());
+        let (url, file) = (Some(node.url.clone()), dir.path().join("token"));
+        std::fs::write(&file, "old\n").unwrap();
+        let options = ClientOptions { url, ca: None, token: None, token_file: Some(file.clone()) };
+        let client = Client::open(&options).unwrap();
+        for (text, sent) in [("", "old"), ("old\nnew\n", "old"), ("new\n", "new")] {
+            std::fs::write(&file, text).unwrap();
+            client.get("/kv/a").await.unwrap();
+            assert!(node.requests().pop().unwrap().has(&format!("authorization: Bearer {sent}")));
+        }
+    }
+
     #[test]
     fn a_redirect_is_not_followed() {
         let node = Canned::new(|_| stranger("307 Temporary Redirect", "Location: /other\r\n", ""));

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use reqwest::header::HeaderValue;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
 
@@ -98,10 +99,10 @@ impl Token {
     }
 
     pub(crate) async fn current(&self) -> Option<String> {
-        // The file may be empty or missing for a moment while it is replaced.
+        // The file may be missing, empty or malformed for a moment while it is replaced.
         if let Some(file) = &self.file
             && let Ok(text) = tokio::fs::read_to_string(file).await
-            && !text.trim().is_empty()
+            && HeaderValue::from_str(text.trim()).is_ok_and(|token| !token.is_empty())
         {
             *self.text.lock() = text;
         }
