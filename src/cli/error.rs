@@ -127,6 +127,11 @@ impl CliError {
         }
     }
 
+    /// Whether something has accepted the connection, but sent no response.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        self.code() == "unreachable" && self.is_in_doubt()
+    }
+
     /// Whether the same request may succeed later.
     pub(crate) fn may_pass(&self) -> bool {
         match self {

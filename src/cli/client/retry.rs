@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::error::{CliError, Result};
+use crate::error::Result;
 
 const RETRIES_MAX: u32 = 7;
 /// The first pause, which doubles after each attempt.
@@ -14,10 +14,9 @@ const PAUSE: Duration = Duration::from_millis(100);
 /// Runs `attempt` again if the node is busy or the response is lost. The requests of `attempt` should
 /// not wait for the node themselves.
 pub(crate) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
-    let is_lost = |error: &CliError| error.code() == "unreachable" && error.is_in_doubt();
     for retry in 0..RETRIES_MAX {
         match attempt().await {
-            Err(error) if error.may_pass() || is_lost(&error) => {}
+            Err(error) if error.may_pass() || error.is_unanswered() => {}
             ended => return ended,
         }
         tokio::time::sleep(PAUSE * 2_u32.pow(retry)).await;

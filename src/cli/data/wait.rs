@@ -71,7 +71,7 @@ pub(crate) async fn wait(client: &Client, args: &WaitFor) -> Result {
                 (pause, CliError::timed_out(&format!("key {} to {goal}", args.key)))
             }
             // The node may be busy or restarting.
-            Err(error) if error.may_pass() => (5 * PAUSE, error),
+            Err(error) if error.may_pass() || error.is_unanswered() => (5 * PAUSE, error),
             Err(error) => return Err(error),
             Ok(_) => return Ok(()),
         };

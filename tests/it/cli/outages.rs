@@ -96,6 +96,17 @@ fn a_frozen_node_does_not_hold_up_the_wait_for_another() {
     kvs(["--url", &urls, "del", "a"]).failed(1, &["forbidden"]);
 }
 
+/// A published port of a container does this until the node listens.
+#[test]
+fn a_wait_outlasts_a_first_connection_that_is_dropped() {
+    let url = stand_in(|number, client| {
+        if number > 0 {
+            refuse(client, 403, "forbidden");
+        }
+    });
+    kvs(["--url", &url, "wait", "a"]).failed(1, &["403"]);
+}
+
 /// Another node would store the write a second time.
 #[test]
 fn the_retry_of_a_local_write_never_reaches_another_node() {
