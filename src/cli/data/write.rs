@@ -192,8 +192,9 @@ impl GivenValue {
         } else {
             stored_type(client, &key_path("kv", key), is_pinned).await
         };
-        // A member that is catching up has no copy to offer, but takes strong writes.
-        if key.is_strong() && stored.as_ref().is_err_and(|error| error.code() == "syncing") {
+        // A member that is catching up has no copy to offer, but takes strong writes. This
+        // request also waits for a node that is busy.
+        if key.is_strong() && stored.as_ref().is_err_and(CliError::may_pass) {
             stored = stored_type(client, &key_path("kv", key), is_pinned).await;
         }
         let why = match stored {

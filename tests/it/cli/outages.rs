@@ -107,6 +107,15 @@ fn a_wait_outlasts_a_first_connection_that_is_dropped() {
     kvs(["--url", &url, "wait", "a"]).failed(1, &["403"]);
 }
 
+#[test]
+fn a_strong_put_waits_for_a_busy_node_while_it_looks_up_the_type() {
+    let url = stand_in(|number, client| match number {
+        0..4 => refuse(client, 503, "overloaded"),
+        _ => refuse(client, 403, "forbidden"),
+    });
+    kvs(["--url", &url, "put", "strong/a", "1"]).failed(1, &["forbidden"]);
+}
+
 /// Another node would store the write a second time.
 #[test]
 fn the_retry_of_a_local_write_never_reaches_another_node() {
