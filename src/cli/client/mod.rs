@@ -33,6 +33,7 @@ pub(crate) const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) struct Client {
     pub nodes: interactive::Client,
     waits: bool,
+    is_pinned: bool,
     /// The `--ca` file, for error messages.
     ca: Option<PathBuf>,
 }
@@ -43,13 +44,18 @@ impl Client {
         let options = connection.for_library()?;
         let nodes = interactive::Client::new(&options, crate::note)
             .map_err(|error| trust::unusable(&error, options.ca.as_deref()))?;
-        Ok(Self { nodes, waits: true, ca: options.ca })
+        Ok(Self { nodes, waits: true, is_pinned: false, ca: options.ca })
     }
 
     /// Returns a client that waits for a busy node, or one that gives each node a single attempt.
     /// The second kind suits a caller that has its own loop, or can do without an answer.
     pub(crate) fn waiting(&self, waits: bool) -> Self {
         Self { waits, ..self.clone() }
+    }
+
+    /// Returns a client that never fails over if `is_pinned`.
+    pub(crate) fn pinned_if(&self, is_pinned: bool) -> Self {
+        Self { is_pinned, ..self.clone() }
     }
 
     fn node(&self) -> &Endpoint {
@@ -83,7 +89,7 @@ impl Client {
     }
 
     fn limit(&self, request: NodeRequest, timeout: Duration) -> NodeRequest {
-        let request = request.timeout(timeout);
+        let request = request.timeout(timeout).pinned_if(self.is_pinned);
         if self.waits { request } else { request.retry_for(Duration::ZERO) }
     }
 

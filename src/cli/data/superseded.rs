@@ -156,6 +156,8 @@ pub(crate) async fn superseded(
     args: SupersededArgs,
     out: &mut Output<'_>,
 ) -> Result {
+    // Only the node that has accepted a lost write has its report.
+    let client = &client.pinned_if(true);
     let Some(key) = &args.resolve else { return list(client, &args, out).await };
     if args.life.ttl.is_some() && args.keep.is_none() {
         return Err(CliError::usage("--ttl requires --keep"));
@@ -454,7 +456,9 @@ mod tests {
 
     use super::*;
     use crate::output::Format;
-    use crate::tests::canned::{Canned, ORIGIN, Request, UUID, conflict, response, run, version};
+    use crate::tests::canned::{
+        Canned, ORIGIN, Request, UUID, conflict, open, response, run, version,
+    };
 
     const LOST: &str = "00000000-0000-7000-8000-000000000001";
     const WINNER: &str = "00000000-0000-7000-8000-000000000002";
@@ -557,6 +561,17 @@ mod tests {
         let requests = node.requests();
         let swaps = requests.iter().filter(|request: &&Request| request.line.starts_with("POST"));
         swaps.map(|request| serde_json::from_str(&request.body).unwrap()).collect()
+    }
+
+    #[test]
+    fn a_report_is_only_resolved_on_the_node_that_has_it() {
+        let own = node(&value("1"), &value("2"), Some(WINNER), "503 Service Unavailable");
+        let other = Canned::new(|_| response("200 OK", "", &version("a/b c", "")));
+        let client = open(&format!("{},{}", own.url, other.url));
+        let args = SupersededArgs { keep: keep("lost").ok(), ..resolving() };
+        let (_, ended) = run(Format::Text, async |out| superseded(&client, args, out).await);
+        assert!(other.requests().is_empty(), "{:?}", other.requests());
+        assert_eq!(ended.unwrap_err().status(), Some(503));
     }
 
     #[test]

@@ -176,11 +176,11 @@ impl GivenValue {
             return Ok((self.own_type(), None));
         }
         // The write goes to the node that has answered here, and only the first remembers its uuid.
-        let is_pinned = retry.uuid.is_some() && !key.is_strong();
+        let client = &client.pinned_if(retry.uuid.is_some() && !key.is_strong());
         // A retry must repeat the original request, even if the key has changed since.
         if let Some(uuid) = retry.uuid {
             let path = format!("{}?uuid={uuid}", key_path("history", key));
-            if let Ok(Some(original)) = stored_type(client, &path, is_pinned).await {
+            if let Ok(Some(original)) = stored_type(client, &path).await {
                 return Ok((original, None));
             }
         }
@@ -188,14 +188,14 @@ impl GivenValue {
         // The type is only a default, so it is not worth asking the voters.
         let mut stored = if key.is_strong() {
             let own_copy = key_path("kv", key) + "?consistency=local";
-            stored_type(&client.waiting(false), &own_copy, is_pinned).await
+            stored_type(&client.waiting(false), &own_copy).await
         } else {
-            stored_type(client, &key_path("kv", key), is_pinned).await
+            stored_type(client, &key_path("kv", key)).await
         };
         // A member that is catching up has no copy to offer, but takes strong writes. This
         // request also waits for a node that is busy.
         if key.is_strong() && stored.as_ref().is_err_and(CliError::may_pass) {
-            stored = stored_type(client, &key_path("kv", key), is_pinned).await;
+            stored = stored_type(client, &key_path("kv", key)).await;
         }
         let why = match stored {
             Ok(Some(current)) if self.can_keep(&current) => {
@@ -234,13 +234,12 @@ pub(crate) fn with_charset(content_type: ContentType, value: &[u8]) -> ContentTy
 }
 
 /// Returns the type of the value at `path`, or `None` if there is no value.
-async fn stored_type(client: &Client, path: &str, is_pinned: bool) -> Result<Option<ContentType>> {
-    let mut response =
-        client.waiting(false).send(NodeRequest::head(path).pinned_if(is_pinned)).await;
+async fn stored_type(client: &Client, path: &str) -> Result<Option<ContentType>> {
+    let mut response = client.waiting(false).send(NodeRequest::head(path)).await;
     let is_final = |error: &CliError| matches!(error.status(), None | Some(401 | 403 | 404));
     if response.as_ref().is_err_and(|error| error.may_pass() || !is_final(error)) {
         // A HEAD response has no body to explain the error, so only the GET waits for the node.
-        response = client.send(NodeRequest::get(path).pinned_if(is_pinned)).await;
+        response = client.send(NodeRequest::get(path)).await;
     }
     match response {
         Err(error) if error.status() == Some(404) => Ok(None),
