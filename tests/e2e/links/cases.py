@@ -11,6 +11,7 @@ import statistics
 import struct
 import time
 from collections import namedtuple
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from .nodes import CONNECTED, DOWN, GOSSIP, HTTP, PEER, Failure, Site, endpoint, expect, values
@@ -27,6 +28,9 @@ METERED = {"sync.metered": True}
 NO_TIMER = {"sync.interval": "1h"}
 SHOP = ("--read", "config", "--write", "shop")
 FAR = 0.6  # seconds for a round trip by satellite
+WAN = {"round_trip": 0.07, "queue": 0.25}
+# A round trip between two members crosses both of their links.
+WAN_MEMBER = {**WAN, "round_trip": 0.035}
 
 
 def case(name, seconds, alone=False, **arguments):
@@ -67,17 +71,14 @@ def star(cluster, size, **options):
     return hub, sites
 
 
-def slow_site(cluster, size=2, member=False, round_trip=0, **link):
+def slow_site(cluster, size=2, member=False, **link):
     """A cluster of `size` nodes, one of which has a slow link. Returns a fast node and that one."""
     hub = mesh(cluster, size - 1)[0]
     cluster.formed()
     if member:
         site = cluster.start("far", [hub.host.address], **link)
     else:
-        site = cluster.add_site("site", hub, **link)
-        if round_trip:
-            site.host.delay(round_trip)
-        site.start()
+        site = cluster.add_site("site", hub, **link).start()
     cluster.formed()
     cluster.exchange()
     return hub, site
@@ -409,6 +410,147 @@ def heal(cluster):
     yield at_most("two members heal a cut while they fetch from a slow third", seconds, 3, "s")
 
 
+# --- small writes beside large values -------------------------------------------------------------
+
+
+def lags_meanwhile(cluster, writer, size, is_over):
+    """Writes one value after another until `is_over()`. Returns how long each took to spread."""
+    lags = []
+    while not lags or not is_over():
+        lags.append(cluster.spread(writer.write(values(f"meanwhile/{size}/{len(lags)}", 1, size))))
+        time.sleep(2)
+    return lags
+
+
+@case("large-backlog-down", 70, upload=False, count=25, size=200_000)
+@case("large-backlog-up", 70, upload=True, count=25, size=200_000)
+@case("large-value-down", 70, upload=False, count=1, size=5_000_000)
+@case("large-value-up", 70, upload=True, count=1, size=5_000_000)
+def site_backlog(cluster, upload, count, size):
+    hub, site = slow_site(cluster, kbit=1000, **WAN)
+    writer, reader = (site, hub) if upload else (hub, site)
+    backlog = writer.write(values("backlog", count, size))
+    lags = lags_meanwhile(cluster, writer, 20_000, lambda: reader.has(backlog))
+    what = f"a site at 1 Mbit/s: 20 kB behind {count} x {size // 1000:,} kB, at worst"
+    yield at_most(what, max(lags), 5, "s")
+
+
+@case("large-both-lanes-down", 70, upload=False)
+@case("large-both-lanes-up", 70, upload=True)
+def site_with_full_lanes(cluster, upload):
+    hub, site = slow_site(cluster, kbit=1000, **WAN)
+    writer, reader = (site, hub) if upload else (hub, site)
+    backlog = {**values("large", 10, 200_000), **values("medium", 30, 50_000)}
+    backlog = writer.write({**backlog, **values("small", 200, 8000)})
+    time.sleep(3)  # the pushes have fallen behind, and have left the rest to a session
+    lags = lags_meanwhile(cluster, writer, 2, lambda: reader.has(backlog))
+    what = "a site at 1 Mbit/s: 2 bytes behind values of 8, 50 and 200 kB, at worst"
+    yield at_most(what, max(lags), 1.5, "s")
+
+
+@case("large-fast-down", 15, alone=True, upload=False)
+@case("large-fast-up", 15, alone=True, upload=True)
+def fast_site(cluster, upload):
+    hub, site = slow_site(cluster, kbit=50_000, **WAN)
+    data, began = values("large", 40, 500_000), time.monotonic()
+    cluster.spread((site if upload else hub).write(data))
+    yield at_most("a site at 50 Mbit/s: 40 x 500 kB", time.monotonic() - began, 8, "s")
+
+
+@case("large-apply", 20)
+def flag_after_apply(cluster):
+    hub, _ = slow_site(cluster, kbit=1000, scope=("--read", "config", "--write", "exchange1"), **WAN)
+    (cluster.home / "files").mkdir()
+    for name, content in values("files", 400, 8000).items():
+        (cluster.home / name).write_bytes(content)
+    hub.kvs("apply", "files", "config/app")
+    seconds = cluster.spread(hub.write({"config/flag": b"on"}))
+    yield at_most("a site at 1 Mbit/s: a flag after an apply of 400 x 8 kB", seconds, 3, "s")
+
+
+@case("large-burst-up", 20)
+def flag_after_burst(cluster):
+    _, site = slow_site(cluster, kbit=1000, **WAN)
+    site.write(values("files", 400, 8000))
+    seconds = cluster.spread(site.write({"flag": b"on"}))
+    yield at_most("a site at 1 Mbit/s writes 400 x 8 kB, and then a flag", seconds, 3, "s")
+
+
+def distant_members(cluster, kbit):
+    writer, *_ = mesh(cluster, 3, kbit=kbit, **WAN_MEMBER)
+    recover(cluster)
+    return writer
+
+
+@case("large-slowed", 40)
+def slowed_link(cluster):
+    writer = distant_members(cluster, 20_000)
+    for turn in range(3):
+        cluster.spread(writer.write(values(f"before{turn}", 1, 1_000_000)))
+    writer.host.shape(256)
+    writer.write(values("large", 1, 1_000_000))
+    end = time.monotonic() + 20
+    lags = lags_meanwhile(cluster, writer, 2, lambda: time.monotonic() > end)
+    what = "a member's link falls to 256 kbit/s: 2 bytes after 1 MB, at worst"
+    yield at_most(what, max(lags), 3, "s")
+
+
+@case("large-offline", 70)
+def member_backlog(cluster):
+    writer = distant_members(cluster, 10_000)
+    writer.host.cut()
+    backlog, small = writer.write(values("large", 60, 500_000)), writer.write(values("small", 1, 2))
+    time.sleep(GAP)
+    writer.host.reconnect()
+    began = time.monotonic()
+    what = "3 members at 10 Mbit/s: 2 bytes that one wrote offline, after 60 x 500 kB"
+    yield at_most(what, cluster.spread(small), 3, "s")
+    cluster.spread(backlog)
+    yield at_most("that backlog (ideal: 24 s)", time.monotonic() - began, 40, "s")
+
+
+def stream(cluster, percent, seconds):
+    """Returns the lags of a stream of 200 kB values, and those of 20 kB values meanwhile."""
+    writer = distant_members(cluster, 1000)
+    began = time.monotonic()
+    interval = 200_000 * 8 / 1e6 * 100 / percent
+    with ThreadPoolExecutor(100) as pool:
+        end, large = began + seconds, []
+        small = pool.submit(lags_meanwhile, cluster, writer, 20_000, lambda: time.monotonic() > end)
+        while time.monotonic() < end:
+            data = writer.write(values(f"stream/{len(large)}", 1, 200_000))
+            large.append(pool.submit(cluster.spread, data, limit=240))
+            sleep_until(began + len(large) * interval)
+    return [lag.result() for lag in large], small.result()
+
+
+@case("large-stream-45", 110)
+def light_stream(cluster):
+    large, small = stream(cluster, 45, 90)
+    what = "3 members at 1 Mbit/s: values of 200 kB at 45 % of that, median"
+    yield at_most(what, statistics.median(large), 6, "s")
+    yield at_most("20 kB meanwhile, at worst", max(small), 5, "s")
+
+
+@case("large-stream-70", 210)
+def heavy_stream(cluster):
+    large, _ = stream(cluster, 70, 180)
+    third = len(large) // 3
+    middle, last = statistics.median(large[third:-third]), statistics.median(large[-third:])
+    # If the writer sent every value twice, the lag would grow by 24 s a minute.
+    what = f"the same at 70 %: the median in the third minute, after {middle:.1f} s in the second"
+    yield at_most(what, last, middle + 5, "s")
+
+
+@case("large-slow-neighbour", 40)
+def slow_neighbour(cluster):
+    writer, fast = mesh(cluster, 2, kbit=20_000, **WAN_MEMBER)
+    cluster.start("slow", [writer.host.address], kbit=256, round_trip=0.01, queue=0.25)
+    recover(cluster)
+    seconds = cluster.spread(writer.write(values("large", 1, 1_000_000)), [fast])
+    yield at_most("1 MB reaches a member at 20 Mbit/s, beside one at 256 kbit/s", seconds, 10, "s")
+
+
 # --- hubs -----------------------------------------------------------------------------------------
 
 
@@ -509,9 +651,9 @@ def strong(cluster):
     *others, hub = members = mesh(cluster, 3)
     cluster.formed()
     hub.kvs("quorum", "init", ",".join(member.name for member in members))
-    site = cluster.add_site("site", hub, scope=("--write", "strong/locks"), kbit=2000)
+    scope = ("--write", "strong/locks")
+    site = cluster.add_site("site", hub, scope=scope, kbit=2000, round_trip=FAR)
     site.host.up.drop(f"ip daddr != {hub.host.address}")
-    site.host.delay(FAR)
     site.start()
     cluster.formed()
 

@@ -12,17 +12,11 @@ import ctypes
 import itertools
 import os
 import re
-import socket
 import subprocess
-import time
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
-from queue import SimpleQueue
-
-from .proxy import background
 
 CLONE_NEWNET = 0x40000000
-ETH_P_IP = 0x0800
 LIBC = ctypes.CDLL(None, use_errno=True)
 # Links have the same hardware address at both ends and no ARP, whose packets would otherwise time
 # out in a deep queue. Without segmentation offload, every datagram is queued and counted singly.
@@ -134,7 +128,7 @@ class Host(Namespace):
 
     def __init__(self, internet, port, public, private, kbit, queue):
         super().__init__()
-        self.internet, self.port, self.kbit = internet, port, kbit
+        self.internet, self.port, self.kbit, self.queue = internet, port, kbit, queue
         self.public, self.address = public, private or public
         self.router = Namespace() if private or kbit else None
         internet.wire(port, self.router or self)
@@ -146,7 +140,8 @@ class Host(Namespace):
         if private:
             self.translate()
         if kbit:
-            self.shape(queue)
+            self.router.ip("route replace default dev eth0")
+            self.shape(kbit)
         self.add_address(self.address)
         self.down, self.up = End(self, "eth0"), End(internet, port)
 
@@ -170,38 +165,22 @@ class Host(Namespace):
         """Flows that begin now are tracked, and stay untranslated for as long as they last."""
         self.router.nft("flush chain ip nat leaving")
 
-    def shape(self, queue):
-        self.router.ip("route replace default dev eth0")
-        bucket = f"tbf rate {self.kbit}kbit burst 3000 limit {self.kbit * 125 * queue}"
+    def shape(self, kbit):
+        """Sets the rate of a slow link. Its queue keeps its length in seconds."""
+        self.kbit = kbit
+        # The bucket must last from one timer interrupt to the next.
+        burst, limit = max(3000, kbit // 2), int(kbit * 125 * self.queue)
+        bucket = f"tbf rate {kbit}kbit burst {burst} limit {limit}"
         for interface in ["eth0", "lan"]:
-            self.router.run(f"tc qdisc add dev {interface} root {bucket}")
+            self.router.run(f"tc qdisc replace dev {interface} root {bucket}")
 
-    def delay(self, round_trip):
-        """Delays UDP on a slow link without NAT. Many kernels lack netem, so threads forward it."""
-
-        def receive(source, frames):
-            while True:
-                frame = source.recv(65536)
-                if frame[23] == socket.IPPROTO_UDP:
-                    # veth leaves checksums unfinished, and zero means that there is none.
-                    frame = frame[:40] + bytes(2) + frame[42:]
-                    frames.put((time.monotonic() + round_trip / 2, frame))
-
-        def send(frames, target):
-            for due, frame in iter(frames.get, None):
-                time.sleep(max(0, due - time.monotonic()))
-                with suppress(OSError):  # the link's queue is full
-                    target.send(frame)
-
-        with self.router.entered():
-            ends = [socket.socket(socket.AF_PACKET, socket.SOCK_RAW) for _ in range(2)]
-        for end, interface in zip(ends, ["eth0", "lan"]):
-            end.bind((interface, ETH_P_IP))
+    def delay(self, round_trip, program):
+        """Delays UDP on a slow link without NAT. `program` is a build of tests/support/delay.c."""
         self.router.sysctl("ipv4/ip_forward", "0")
-        for source, target in [ends, ends[::-1]]:
-            frames = SimpleQueue()
-            background(receive, source, frames)
-            background(send, frames, target)
+        for way in [["eth0", "lan"], ["lan", "eth0"]]:
+            command = [program, *way, str(int(round_trip / 2 * 1e6))]
+            with self.router.entered():
+                subprocess.Popen(command, stdout=subprocess.PIPE).stdout.readline()
 
     def lose(self, percent):
         for end in [self.down, self.up]:

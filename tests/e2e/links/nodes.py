@@ -114,9 +114,25 @@ class Cluster(BaseCluster):
         self.internet = Internet()
         self.exchanges = 0
 
+    def compile(self, name, *options):
+        """Builds tests/support/NAME.c, and returns the path of the result."""
+        if not shutil.which("cc"):
+            raise Unavailable("a C compiler is missing")
+        source, built = Path(__file__).parents[2] / f"support/{name}.c", self.home / f"{name}.out"
+        if not built.exists():
+            subprocess.run(["cc", "-O1", *options, "-o", built, source], check=True)
+        return built
+
+    def host(self, round_trip=0, **link):
+        """Adds a host whose link adds `round_trip` seconds to each round trip."""
+        host = self.internet.host(**link)
+        if round_trip:
+            host.delay(round_trip, self.compile("delay"))
+        return host
+
     def start(self, name, seeds=(), listen=None, settings=(), **link):
         """Starts a member on a new host. It listens on the host's address by default."""
-        host = self.internet.host(**link)
+        host = self.host(**link)
         return Member(self, name, host, seeds, listen or host.address, dict(settings)).start()
 
     def add_site(self, name, member, hubs=(), scope=EVERYTHING, settings=(), **link):
@@ -124,17 +140,14 @@ class Cluster(BaseCluster):
         join = self.home / f"{name}.join"
         join.touch(0o600)
         join.write_text(member.kvs("site", "add", name, *scope, *(f"--hub={h}" for h in hubs)))
-        return Site(self, name, self.internet.host(**link), join, settings)
+        return Site(self, name, self.host(**link), join, settings)
 
     def start_sites(self, count, member, **options):
         return [self.add_site(f"site{n + 1}", member, **options).start() for n in range(count)]
 
     def wrong_clock(self, seconds):
         """Returns the environment of a process whose clock is ahead by `seconds`."""
-        if not shutil.which("cc"):
-            raise Unavailable("a C compiler is missing")
-        source, library = Path(__file__).parents[2] / "support/skew.c", self.home / "skew.so"
-        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, source], check=True)
+        library = self.compile("skew", "-shared", "-fPIC")
         (self.home / "skew").write_bytes(struct.pack("q", seconds * 1000))
         return {"LD_PRELOAD": str(library), "KVS_SKEW_FILE": str(self.home / "skew")}
 
