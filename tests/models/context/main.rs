@@ -5,8 +5,9 @@
 //! `store::tests::rules` plays similar schedules on the real store.
 //!
 //! There are three members and two keys. Sessions run message by message, overlap and are cut.
-//! Pushes are lost, late and repeated. Nodes restart, and drop tombstones at any time. Outnumbered
-//! clocks, corrected lifetimes, resumed snapshots and limits are left to the store's tests.
+//! Pushes are lost, late, repeated and passed on, and some only offer their value. Nodes restart, and
+//! drop tombstones at any time. Outnumbered clocks, corrected lifetimes, resumed snapshots and limits
+//! are left to the store's tests.
 //!
 //! - `KVS_SIM_SEEDS` (5000): the number of schedules in each [`Setting`] that must pass
 //! - `KVS_SIM_FIRST` (0): the seed of the first
@@ -31,6 +32,9 @@ enum Rule {
     ObservedRemove,
     /// A push names the dot that its write replaced.
     Replaced,
+    /// An offered write counts as seen only once the node has it or a greater version, even if the
+    /// sender has no record any more.
+    Offer,
     /// A session uses the contexts as they were before it read any record.
     CopyFirst,
     /// It ends by uniting them.
@@ -109,6 +113,7 @@ fn every_rule_is_needed() {
         (Rule::Ignore, Setting::Plain),
         (Rule::ObservedRemove, Setting::Plain),
         (Rule::Replaced, Setting::Plain),
+        (Rule::Offer, Setting::Disks),
         (Rule::CopyFirst, Setting::Plain),
         (Rule::Unite, Setting::Plain),
         (Rule::Complete, Setting::Plain),

@@ -28,7 +28,7 @@ pub fn play(mut world: World, seed: u64) -> Verdict {
         let n = pick(NODES);
         let key = pick(KEYS);
         let sessions = world.sessions.len();
-        match pick(26) {
+        match pick(27) {
             0 | 1 => world.write(n, key, Content::Value),
             2 => world.write(n, key, Content::ValueUntil(world.clock(n) + (10 << pick(10)))),
             3 | 4 if world.nodes[n].held[key].is_some_and(|it| it.is_live(world.clock(n))) => {
@@ -37,7 +37,8 @@ pub fn play(mut world: World, seed: u64) -> Verdict {
             5..=7 => world.sweep(n, key),
             8..=10 if !world.pushes.is_empty() => {
                 let age = pick(world.pushes.len().min(8));
-                world.deliver(world.pushes[world.pushes.len() - 1 - age]);
+                let push = world.pushes[world.pushes.len() - 1 - age];
+                if pick(3) == 0 { world.deliver_offer(push) } else { world.deliver(push) }
             }
             11 | 12 if sessions < NODES => world.open(n, pick(NODES)),
             13..=19 if sessions > 0 => {
@@ -57,6 +58,7 @@ pub fn play(mut world: World, seed: u64) -> Verdict {
                 (Setting::Disks, 1) => world.replace_disk(n, backups[pick(NODES)]),
                 _ => backups[n] = world.nodes[n],
             },
+            25 => world.relay(n, pick(NODES), key),
             _ => {}
         }
     }

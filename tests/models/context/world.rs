@@ -75,6 +75,7 @@ pub struct Write {
 
 #[derive(Clone, Copy)]
 pub struct Push {
+    from: usize,
     to: usize,
     /// How far the sender's clock was off.
     offset: i64,
@@ -156,7 +157,7 @@ impl World {
             self.raise_high_water(n, record.timestamp);
             let offset = self.nodes[n].offset;
             for to in (0..NODES).filter(|to| *to != n) {
-                self.pushes.push(Push { to, offset, key, record, replaced });
+                self.pushes.push(Push { from: n, to, offset, key, record, replaced });
             }
         }
         self.store(n, key, Some(record));
@@ -211,7 +212,7 @@ impl World {
         self.store(n, key, winner);
     }
 
-    pub fn deliver(&mut self, Push { to, offset, key, record, replaced }: Push) {
+    pub fn deliver(&mut self, Push { to, offset, key, record, replaced, .. }: Push) {
         if !self.agrees(to, offset) || self.has_skewed_writes(to) {
             return;
         }
@@ -221,6 +222,33 @@ impl World {
         self.nodes[to].known |= replaced;
         if self.obeys(Rule::Replaced) {
             self.nodes[to].context |= replaced;
+        }
+    }
+
+    /// A node passes on a record that it holds, whoever wrote it.
+    pub fn relay(&mut self, from: usize, to: usize, key: usize) {
+        let Node { held, offset, .. } = self.nodes[from];
+        if let Some(record) = held[key].filter(|it| from != to && self.may_send(from, *it)) {
+            self.raise_high_water(from, record.timestamp);
+            self.pushes.push(Push { from, to, offset, key, record, replaced: 0 });
+        }
+    }
+
+    /// Delivers a push as an offer, which lacks the value. The sender then sends whatever it holds by
+    /// now, and the offer is merged again.
+    pub fn deliver_offer(&mut self, offer: Push) {
+        let Push { from, to, key, record, .. } = offer;
+        let sent = self.pushes.len();
+        self.relay(from, to, key);
+        if let Some(&fetched) = self.pushes.get(sent) {
+            self.deliver(fetched);
+        }
+        let Node { held, context, .. } = self.nodes[to];
+        let is_beaten = held[key].is_some_and(|it| it.version() >= record.version());
+        if is_beaten || has(context, record.dot) {
+            self.deliver(offer);
+        } else if !self.obeys(Rule::Offer) {
+            self.nodes[to].context |= one(record.dot) | offer.replaced;
         }
     }
 
