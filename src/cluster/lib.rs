@@ -7,6 +7,7 @@
 //! - [`site`]: both ends of the connection between a site and its hub.
 
 pub mod gossip;
+mod lanes;
 mod pacing;
 pub mod peer;
 pub mod quorum;

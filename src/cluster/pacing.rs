@@ -1,7 +1,37 @@
 //! Code shared by the *pacers* of members and sites, which decide whether a connection is alive and
 //! when a sync session is due. Nothing here reads a clock.
 
+use std::collections::VecDeque;
 use std::time::Duration;
+
+/// When a slow link has to skip pushes, it still carries this much of the latest small writes.
+const LATEST_BYTES: usize = 2 << 10;
+
+/// The latest of some writes, up to [`LATEST_BYTES`] in all.
+pub(crate) struct LatestWrites<T>(VecDeque<(T, usize)>);
+
+impl<T> Default for LatestWrites<T> {
+    fn default() -> Self {
+        Self(VecDeque::new())
+    }
+}
+
+impl<T> LatestWrites<T> {
+    /// Adds a write of this size, unless it is too large, and drops the oldest to make room.
+    pub(crate) fn push(&mut self, write: T, bytes: usize) {
+        if bytes <= LATEST_BYTES {
+            self.0.push_back((write, bytes));
+        }
+        while self.0.iter().map(|(_, bytes)| bytes).sum::<usize>() > LATEST_BYTES {
+            self.0.pop_front();
+        }
+    }
+
+    /// Returns them with their sizes, oldest first.
+    pub(crate) fn into_iter(self) -> impl Iterator<Item = (T, usize)> {
+        self.0.into_iter()
+    }
+}
 
 /// How long a link has been silent. It counts ticks instead of time, so that a stall of
 /// this process does not count.

@@ -1,5 +1,6 @@
 //! What replication promises on the links between members, including slow and brief ones.
 
+pub mod backlogs;
 mod mesh;
 mod slow;
 
@@ -26,8 +27,20 @@ struct Cluster {
 
 /// Runs a test with a cluster that has formed and come to rest.
 fn with_cluster(nodes: usize, topology: Topology, test: impl AsyncFnOnce(&mut Cluster)) {
+    with_older_nodes(&[], nodes, topology, test);
+}
+
+/// The same if the `older` nodes use the protocol of an earlier release.
+fn with_older_nodes(
+    older: &[usize],
+    nodes: usize,
+    topology: Topology,
+    test: impl AsyncFnOnce(&mut Cluster),
+) {
     in_virtual_time(1, async {
         let mut cluster = Cluster::start(nodes, topology);
+        // No node has run yet.
+        older.iter().for_each(|slot| cluster.world.network().set_older(*slot));
         cluster.world.agree().await;
         sleep(20 * SECOND).await;
         cluster.take_traffic();
@@ -57,13 +70,17 @@ impl Cluster {
     /// Writes a new key with a value that can't be compressed.
     async fn put(&mut self, slot: usize, bytes: usize) -> Key {
         self.keys_written += 1;
-        let key = Key::parse(&format!("k/{}", self.keys_written)).expect("a key");
+        let key = Key::parse(&format!("k/{:04}", self.keys_written)).expect("a key");
+        self.overwrite(slot, &key, bytes).await;
+        key
+    }
+
+    async fn overwrite(&mut self, slot: usize, key: &Key, bytes: usize) {
         let mut body = vec![0; bytes];
         self.world.rng.fill_bytes(&mut body);
         let change = Change::put(ContentType::octet_stream(), body.into(), Lifetime::Unbounded);
         let write = Write { key: key.clone(), change, conditions: Vec::new(), uuid: None };
         self.node(slot).store.write(write).await.expect("the disk is good");
-        key
     }
 
     fn has(&self, slot: usize, key: &Key) -> bool {

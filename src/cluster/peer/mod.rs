@@ -54,6 +54,8 @@ pub enum StreamKind {
     Forward,
     /// The state of one register, for the voter that opened the stream. Needs protocol 11.
     CatchUp,
+    /// Large values from the side that opened the stream. Needs protocol 13.
+    Offer,
 }
 
 impl StreamKind {
@@ -67,13 +69,14 @@ impl StreamKind {
             Self::Quorum => "quorum",
             Self::Forward => "forward",
             Self::CatchUp => "catch_up",
+            Self::Offer => "offer",
         }
     }
 
     /// Whether it can carry so much that it has to yield to the other streams.
     #[must_use]
     pub fn is_bulk(self) -> bool {
-        matches!(self, Self::Session | Self::CatchUp)
+        matches!(self, Self::Session | Self::CatchUp | Self::Offer)
     }
 
     /// The first byte of a stream.
@@ -85,13 +88,22 @@ impl StreamKind {
             Self::Quorum => 4,
             Self::Forward => 5,
             Self::CatchUp => 6,
+            Self::Offer => 7,
         }
     }
 
     fn from_code(code: u8) -> Option<Self> {
-        [Self::Push, Self::Session, Self::System, Self::Quorum, Self::Forward, Self::CatchUp]
-            .into_iter()
-            .find(|kind| kind.code() == code)
+        [
+            Self::Push,
+            Self::Session,
+            Self::System,
+            Self::Quorum,
+            Self::Forward,
+            Self::CatchUp,
+            Self::Offer,
+        ]
+        .into_iter()
+        .find(|kind| kind.code() == code)
     }
 }
 

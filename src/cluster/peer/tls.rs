@@ -30,10 +30,10 @@ use kvs_runtime::config;
 const NOT_A_CA: &str = "is not a CA certificate; set `peer.ca` to the cluster's `ca.pem`";
 /// The idle timeout. It is only a backstop, because replication closes a silent connection sooner.
 const IDLE_MS_MAX: u32 = 600_000;
-/// The stream limit per connection: those for catching up, one of each other kind, and three that
-/// are closing.
+/// The stream limit per connection: those for catching up, two offers, one of each other kind, and
+/// five that are closing.
 #[expect(clippy::cast_possible_truncation, reason = "it is a small constant")]
-pub(super) const STREAMS_MAX: u32 = super::CATCH_UPS_MAX as u32 + 8;
+pub(super) const STREAMS_MAX: u32 = super::CATCH_UPS_MAX as u32 + 12;
 /// The receive window per stream. It is a quarter of the connection's window so that one stalled
 /// stream cannot block the others.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 2 << 20;

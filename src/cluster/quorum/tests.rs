@@ -35,6 +35,7 @@ fn the_messages_of_every_release_keep_their_meaning() {
             "Response" => check::<wire::Response>,
             "Push" => check::<wire::Push>,
             "PushAnswer" => check::<wire::PushAnswer>,
+            "OfferMessage" => check::<wire::OfferMessage>,
             "SystemSet" => check::<SystemSet>,
             "VoterRequests" => check::<VoterRequests>,
             "VoterReplies" => check::<VoterReplies>,

@@ -5,12 +5,19 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
+use super::offers::OfferQueue;
 use super::pacer::{InitialState, Pacer};
+use super::timing::LAN_ROUND_TRIP;
+use crate::lanes::{Lane, PerLane};
 use crate::peer::Link;
 use kvs_core::model::Member;
+
+/// A transfer never waits for one whose large values take this many times longer. The same applies
+/// to round trips, if they are longer than they can be on a LAN.
+const SLOWER_BY: u32 = 10;
 
 /// A link, its [`Pacer`], and the signals that wake its tasks.
 pub(super) struct PeerConnection {
@@ -29,6 +36,10 @@ pub(super) struct PeerConnection {
     pub(super) session: tokio::sync::Mutex<()>,
     /// Whether this node's own session is running, or waiting for `session`.
     pub(super) is_initiating: AtomicBool,
+    /// The large values that have yet to be offered to the peer.
+    pub(super) offers: PerLane<OfferQueue>,
+    /// Has a permit for each lane, which bounds the memory for the peer's offers.
+    pub(super) incoming_offers: Semaphore,
 }
 
 impl PeerConnection {
@@ -43,6 +54,8 @@ impl PeerConnection {
             summary_changed: Notify::new(),
             session: tokio::sync::Mutex::new(()),
             is_initiating: AtomicBool::new(false),
+            offers: PerLane::default(),
+            incoming_offers: Semaphore::new(Lane::ALL.len()),
         }
     }
 
@@ -63,6 +76,15 @@ impl PeerConnection {
     pub(super) fn request_session(&self) {
         self.pacer().request_session();
         self.schedule_changed.notify_one();
+    }
+
+    /// Whether a transfer on this connection should wait for one of the same data on `other`.
+    pub(super) fn waits_for(&self, other: &Self) -> bool {
+        let round_trip_max = (self.round_trip() * SLOWER_BY).max(LAN_ROUND_TRIP);
+        let own = self.pacer().chunk_time();
+        let theirs = other.pacer().chunk_time();
+        let is_slower = own.zip(theirs).is_some_and(|(own, theirs)| theirs > own * SLOWER_BY);
+        !is_slower && other.pacer().is_live() && other.round_trip() <= round_trip_max
     }
 
     pub(super) fn is_stale(&self) -> bool {

@@ -3,23 +3,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use tokio::time::Instant;
 
 use super::connection::PeerConnection;
 use super::pacer::Moving;
-use super::timing::LAN_ROUND_TRIP;
 use kvs_core::model::NodeId;
 
 /// The limit on sessions that move records at the same time. Each holds up to 4 MiB of records.
 const MOVING_MAX: usize = 32;
-/// A session never waits for one whose round trips take this many times longer, and longer than
-/// they can on a LAN.
-const SLOWER_BY: u32 = 10;
-/// A peer is starved if its last complete session began this long ago. Its turn then interrupts
-/// another transfer, so a shorter time would waste more of a slow link.
-const STARVED_AFTER: Duration = Duration::from_secs(30);
+/// How many peers a large value is relayed to.
+const RELAYS_MAX: usize = 2;
 
 #[derive(Default)]
 pub(super) struct PeerConnections {
@@ -38,6 +32,14 @@ impl PeerConnections {
     /// The connections over which data flows.
     pub(super) fn live(&self) -> impl Iterator<Item = &Arc<PeerConnection>> {
         self.iter().filter(|it| it.pacer().is_live())
+    }
+
+    /// Whether the node `me` relays the large values of `origin` to `peer`. Each node relays to the
+    /// next ids after its own, so a value reaches every member even if its origin sends one copy.
+    pub(super) fn relays_to(&self, me: NodeId, origin: NodeId, peer: NodeId) -> bool {
+        let ring = self.all.range(me..).chain(self.all.range(..me));
+        let others = ring.filter(|(id, it)| **id != origin && it.pacer().is_live());
+        others.take(RELAYS_MAX).any(|(id, _)| *id == peer)
     }
 
     /// Adds a connection in place of any other to the same member.
@@ -74,21 +76,7 @@ impl PeerConnections {
         true
     }
 
-    /// A session has received records over `connection`. If that was slow, this reserves a turn for
-    /// each starved peer, so that the next session on `connection` gives way to it.
-    pub(super) fn reserve_turns(&self, connection: &PeerConnection, now: Instant) {
-        if !connection.pacer().is_turn_long(now) {
-            return;
-        }
-        for other in self.live().filter(|other| other.peer().id != connection.peer().id) {
-            let mut pacer = other.pacer();
-            if !pacer.has_synced_within(now, STARVED_AFTER) {
-                pacer.reserve_turn(now);
-            }
-        }
-    }
-
-    /// Returns whether a session with `id` has to wait for one whose turn is earlier.
+    /// Returns whether a session with `id` has to wait for one that began earlier.
     ///
     /// The peers have the same records, so sessions with two would move everything twice. A session
     /// on a LAN does not wait until it turns out to be large.
@@ -99,26 +87,21 @@ impl PeerConnections {
         if !matches!(ours, Moving::Since(_)) && moving.count() >= MOVING_MAX {
             return true;
         }
-        let our_time = own.pacer().turn_time(now);
         let others = self.iter().filter(|other| other.peer().id != id);
         let earlier: Vec<_> = others
-            .filter(|other| {
-                let theirs = other.pacer();
-                match (theirs.moving(), ours) {
-                    // The id breaks a tie, so that exactly one of the two goes on.
-                    (Moving::Since(_), Moving::Since(_)) => {
-                        (theirs.turn_time(now), other.peer().id) < (our_time, id)
-                    }
-                    (Moving::Since(_), _) => theirs.turn_time(now) <= our_time,
-                    (Moving::Until(_), Moving::Since(_)) | (Moving::No, _) => false,
-                    (Moving::Until(end), _) => now < end,
+            .filter(|other| match (other.pacer().moving(), ours) {
+                // The id breaks a tie, so that exactly one of the two goes on.
+                (Moving::Since(theirs), Moving::Since(ours)) => {
+                    (theirs, other.peer().id) < (ours, id)
                 }
+                (Moving::Since(_), _) => true,
+                (Moving::Until(_), Moving::Since(_)) | (Moving::No, _) => false,
+                (Moving::Until(end), _) => now < end,
             })
             .collect();
         if earlier.is_empty() || own.pacer().is_cheap(own.round_trip()) {
             return false;
         }
-        let round_trip_max = (own.round_trip() * SLOWER_BY).max(LAN_ROUND_TRIP);
-        earlier.iter().any(|other| other.pacer().is_live() && other.round_trip() <= round_trip_max)
+        earlier.iter().any(|other| own.waits_for(other))
     }
 }

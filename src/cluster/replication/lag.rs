@@ -1,44 +1,31 @@
 //! Tracks the oldest pushed write that a peer has not confirmed.
 //!
-//! Peers acknowledge push frames in order. Rejected or lost writes stay unconfirmed until the next
-//! sync session.
+//! Rejected or lost writes stay unconfirmed until the next sync session.
 
-use std::collections::VecDeque;
+use std::collections::BTreeMap;
 use std::time::Instant;
-
-/// The number of in-flight frames whose send times are tracked individually.
-const FRAMES_MAX: usize = 1024;
 
 /// The unconfirmed pushes to one peer.
 #[derive(Debug, Default)]
 pub(super) struct Lag {
-    /// The send times of in-flight frames, oldest first.
-    sent: VecDeque<Instant>,
-    /// The count and earliest send time of the frames beyond [`FRAMES_MAX`].
-    more: Option<(u64, Instant)>,
+    /// Counts the unanswered pushes by the time at which they were sent or queued. The window of
+    /// pushes and the queues of offers limit their number.
+    sent: BTreeMap<Instant, usize>,
     /// The time span of the writes that only a session can confirm.
     missed: Option<(Instant, Instant)>,
 }
 
 impl Lag {
-    pub(super) fn sent(&mut self, now: Instant) {
-        match &mut self.more {
-            Some((count, _)) => *count += 1,
-            None if self.sent.len() < FRAMES_MAX => self.sent.push_back(now),
-            more @ None => *more = Some((1, now)),
-        }
+    pub(super) fn sent(&mut self, at: Instant) {
+        *self.sent.entry(at).or_default() += 1;
     }
 
-    /// Records the acknowledgement of the oldest in-flight frame.
-    pub(super) fn answered(&mut self, durable: bool) {
-        let at = self.sent.pop_front().or_else(|| {
-            let (count, at) = self.more?;
-            self.more = if count > 1 { Some((count - 1, at)) } else { None };
-            Some(at)
-        });
-        if let Some(at) = at
-            && !durable
-        {
+    /// Records the answer to a push that was sent `at` that time.
+    pub(super) fn answered(&mut self, at: Instant, durable: bool) {
+        if let Some(count @ 2..) = self.sent.remove(&at) {
+            self.sent.insert(at, count - 1);
+        }
+        if !durable {
             self.missed(at);
         }
     }
@@ -51,8 +38,7 @@ impl Lag {
 
     /// Marks all in-flight frames as missed because the stream has closed.
     pub(super) fn cut(&mut self, now: Instant) {
-        let more = self.more.take().map(|(_, at)| at);
-        if let Some(first) = self.sent.front().copied().or(more) {
+        if let Some((first, _)) = self.sent.pop_first() {
             self.missed(first);
             self.missed(now);
         }
@@ -70,8 +56,7 @@ impl Lag {
     /// Returns the time of the oldest unconfirmed write.
     pub(super) fn since(&self) -> Option<Instant> {
         let missed = self.missed.map(|(first, _)| first);
-        let more = self.more.map(|(_, at)| at);
-        self.sent.front().copied().into_iter().chain(more).chain(missed).min()
+        self.sent.keys().next().copied().into_iter().chain(missed).min()
     }
 }
 
@@ -92,35 +77,23 @@ mod tests {
             lag.sent(at(second));
         }
         assert_eq!(lag.since(), Some(at(1)));
-        lag.answered(true);
+        lag.sent(at(1));
+        lag.answered(at(1), true);
+        assert_eq!(lag.since(), Some(at(1)), "two were sent at that time");
+        lag.answered(at(1), true);
         assert_eq!(lag.since(), Some(at(2)));
-        lag.answered(false);
+        lag.answered(at(2), false);
         assert_eq!(lag.since(), Some(at(2)), "it was rejected");
         lag.session(at(1));
         assert_eq!(lag.since(), Some(at(2)), "the session began before that write");
         lag.session(at(2));
         assert_eq!(lag.since(), Some(at(3)));
         lag.cut(at(5));
-        lag.answered(true);
+        lag.answered(at(3), true);
         assert_eq!(lag.since(), Some(at(3)), "the stream is closed");
         lag.session(at(4));
         assert_eq!(lag.since(), Some(at(4)), "later writes may be missing");
         lag.session(at(9));
-        assert_eq!(lag.since(), None);
-    }
-
-    #[test]
-    fn many_frames_in_flight_use_bounded_memory() {
-        let start = Clock::system().instant().into_std();
-        let mut lag = Lag::default();
-        for number in 0..2 * FRAMES_MAX as u64 {
-            lag.sent(start + Duration::from_secs(number));
-        }
-        assert_eq!(lag.sent.len(), FRAMES_MAX);
-        for _ in 0..2 * FRAMES_MAX {
-            assert!(lag.since().is_some());
-            lag.answered(true);
-        }
         assert_eq!(lag.since(), None);
     }
 }

@@ -11,7 +11,8 @@ use super::connection::PeerConnection;
 use super::pacer::Liveness;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
-use super::{log_panic, push, schedule, session, system};
+use super::{log_panic, offers, push, schedule, session, system};
+use crate::lanes::Lane;
 use crate::peer::{Closed, PeerError, Stream, StreamKind};
 use crate::quorum::QuorumLink;
 use kvs_core::proto::reconcile::SessionError;
@@ -32,6 +33,9 @@ async fn run_tasks(shared: &Arc<Shared>, connection: &Arc<PeerConnection>) -> Cl
     tasks.spawn(push::run_push(shared.clone(), connection.clone()));
     tasks.spawn(system::run_sender(shared.clone(), connection.clone()));
     tasks.spawn(schedule::run_anti_entropy(shared.clone(), connection.clone()));
+    for lane in Lane::ALL {
+        tasks.spawn(offers::run_sender(shared.clone(), connection.clone(), lane));
+    }
     let (quorum, run_quorum) = shared.quorum.connect(connection.link.clone());
     tasks.spawn(run_quorum);
     tokio::select! {
@@ -112,23 +116,18 @@ async fn serve(
     let from = connection.peer();
     let result = match kind {
         StreamKind::Push => {
-            let merge = push::merge_pushes(&shared, &connection, &mut stream);
-            quorum
-                .unless_foreign(merge)
-                .await
-                .unwrap_or_else(|why| Err(StreamError::OtherQuorum(why)))
+            unless_foreign(&quorum, push::merge_pushes(&shared, &connection, &mut stream)).await
+        }
+        StreamKind::Offer => {
+            unless_foreign(&quorum, offers::merge_offer(&shared, &connection, &mut stream)).await
+        }
+        StreamKind::Session => {
+            unless_foreign(&quorum, session::respond(&shared, &connection, &mut stream)).await
         }
         StreamKind::System => system::learn(&shared, from, &mut stream).await,
         StreamKind::Quorum => quorum.answer(&mut stream).await.map_err(StreamError::from),
         StreamKind::Forward => quorum.serve_forwards(&mut stream).await.map_err(StreamError::from),
         StreamKind::CatchUp => quorum.serve_catch_up(&mut stream).await.map_err(StreamError::from),
-        StreamKind::Session => {
-            let respond = session::respond(&shared, &connection, &mut stream);
-            quorum
-                .unless_foreign(respond)
-                .await
-                .unwrap_or_else(|why| Err(StreamError::OtherQuorum(why)))
-        }
     };
     let Err(error) = result else { return };
     if matches!(error, StreamError::Clocks) {
@@ -159,6 +158,14 @@ async fn serve(
     if kind == StreamKind::Session {
         end_with(&mut stream, &response).await;
     }
+}
+
+/// Runs `merge`, unless the peer belongs to another quorum.
+async fn unless_foreign(
+    quorum: &QuorumLink,
+    merge: impl Future<Output = Result<(), StreamError>>,
+) -> Result<(), StreamError> {
+    quorum.unless_foreign(merge).await.map_err(StreamError::OtherQuorum)?
 }
 
 async fn end_with(stream: &mut Stream, response: &Response) {

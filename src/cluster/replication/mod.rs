@@ -2,11 +2,12 @@
 //! pushed at once, and anti-entropy sessions repair what the pushes have missed.
 //!
 //! Gossip says whom to dial, and [`Replication::run`] starts one task per connection. Records from
-//! peers go through the store's writer like any other write. Pushes are not passed on, so two
-//! members that cannot reach each other converge through their sessions with a third.
+//! peers go through the store's writer like any other write. Pushes of small values are not passed
+//! on, so two members that cannot reach each other converge through their sessions with a third.
 //!
 //! Start with `pacer`, which decides when a connection has a sync session and how much it sends.
-//! The tasks in `link`, `push`, `schedule` and `session` report to it and do the I/O.
+//! The tasks in `link`, `push`, `schedule` and `session` report to it and do the I/O. Large values
+//! take a path of their own, in `offers` and `values`.
 
 mod bootstrap;
 mod connection;
@@ -16,6 +17,7 @@ mod duplicates;
 mod lag;
 mod leave;
 mod link;
+mod offers;
 mod outage;
 mod pacer;
 mod partial;
@@ -28,6 +30,7 @@ mod stream;
 mod system;
 mod timing;
 mod transfer;
+mod values;
 mod waiters;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,6 +150,8 @@ impl Replication {
             connected: self.connected.clone(),
             waiters: SyncWaiters::default(),
             buffers: TransferBuffers::default(),
+            arriving: Arc::default(),
+            leaving: Arc::default(),
             runs: Arc::new(Semaphore::new(RUNS_HELD_MAX)),
             members: self.members.clone(),
             syncing_members: self.syncing_members.clone(),

@@ -2,7 +2,7 @@
 //!
 //! The feed serves as the send queue for this node's own writes. Only a small window of them is in
 //! flight on a slow link. A peer that falls behind misses pushes and gets a sync session instead,
-//! so the next write reaches it at once.
+//! so the next write reaches it at once. Large values are handed over to [`offers`].
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -13,21 +13,22 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connection::PeerConnection;
 use super::lag::Lag;
+use super::offers;
 use super::pacer::PushAllowance;
 use super::shared::Shared;
 use super::stream::{StreamError, check_values, send};
 use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE};
+use crate::lanes::LANES_PROTOCOL;
+use crate::pacing::LatestWrites;
 use crate::peer::{Stream, StreamKind};
 use kvs_core::model::member::StoreSummary;
-use kvs_core::model::{Dot, Member, NodeId, Timestamp};
+use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::reconcile::Replica;
 use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
 use kvs_store::feed::{Cause, FeedEntry, FeedReader, Missed};
-use kvs_store::{StorageError, Store};
+use kvs_store::{Applied, StorageError, Store};
 
-/// When a slow peer misses pushes, it still gets this much of the latest small writes.
-const LATEST_BYTES: usize = 2 << 10;
 /// A frame with this many records is a sign of load. Unless it was large, the next one waits for
 /// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
 const GATHER_RECORDS_MIN: usize = 8;
@@ -136,7 +137,9 @@ impl<'a> Pusher<'a> {
         // Answers carry no number, because the peer gives exactly one per frame, in order.
         let Some(frame) = self.in_flight.pop_front() else { return };
         let is_taken = answer == PushAnswer::Durable;
-        self.shared.statuses.change_lag(self.id, |lag, _| lag.answered(is_taken));
+        self.shared
+            .statuses
+            .change_lag(self.id, |lag, _| lag.answered(frame.sent_at.into_std(), is_taken));
         if is_taken {
             self.shared.store.sessions().note_seen(self.id, &frame.writes);
         }
@@ -183,7 +186,7 @@ impl<'a> Pusher<'a> {
             return Ok(());
         }
         if store.clocks().error().is_some() {
-            self.leave_to_session();
+            leave_to_session(self.shared, self.connection);
             return Ok(());
         }
         let mut writes = CausalContext::default();
@@ -193,10 +196,11 @@ impl<'a> Pusher<'a> {
         }
         let bytes = records.iter().map(Pushed::size).sum();
         let gathers = records.len() >= GATHER_RECORDS_MIN && bytes < allowance.frame_bytes / 2;
-        self.in_flight.push_back(InFlight { writes, bytes, sent_at: clock.instant() });
+        let sent_at = clock.instant();
+        self.in_flight.push_back(InFlight { writes, bytes, sent_at });
         self.connection.pacer().push_sent(bytes);
         metrics.push_records.get_or_create(&[("direction", "sent")]).inc_by(records.len() as u64);
-        self.shared.statuses.change_lag(self.id, Lag::sent);
+        self.shared.statuses.change_lag(self.id, |lag, _| lag.sent(sent_at.into_std()));
         send(&mut self.stream, &Push::Records { now: clock.now(), records }).await?;
         if gathers {
             sleep(GATHER_FOR).await;
@@ -215,9 +219,9 @@ impl<'a> Pusher<'a> {
         };
         let mut records = Vec::new();
         for entry in self.choose(first, allowance) {
-            match load(self.shared, &entry, allowance.value_bytes).await {
+            match load(self.shared, &entry).await {
                 Ok(record) => records.extend(record),
-                Err(StorageError::Unconfirmed) => self.leave_to_session(),
+                Err(StorageError::Unconfirmed) => leave_to_session(self.shared, self.connection),
                 Err(error) => {
                     tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
                     self.missed(1);
@@ -228,45 +232,60 @@ impl<'a> Pusher<'a> {
     }
 
     /// Takes the writes for one frame from the feed.
-    fn choose(
-        &mut self,
-        first: Arc<FeedEntry>,
-        allowance: PushAllowance,
-    ) -> VecDeque<Arc<FeedEntry>> {
-        let mut chosen = VecDeque::new();
+    fn choose(&mut self, first: Arc<FeedEntry>, allowance: PushAllowance) -> Vec<Arc<FeedEntry>> {
+        let mut chosen = Vec::new();
         let mut bytes = 0;
         // The first write has waited longest, so it decides for the whole frame.
         let mut oldest_age = None;
-        let mut skipped = 0;
+        let (mut latest, mut late) = (LatestWrites::default(), 0);
+        let can_offer = self.connection.link.protocol() >= LANES_PROTOCOL;
+        // The next session cannot begin before this one has fetched all its large values.
+        let offers_late_writes = can_offer && self.connection.session.try_lock().is_err();
         let mut next = Some(first);
         while let Some(entry) = next {
-            // Other changes reach the peer from their origin or through a session.
-            if entry.cause == Cause::Client {
+            if can_offer && is_large(self.shared, &entry) {
+                self.offer(&entry);
+            } else if entry.cause == Cause::Client {
+                // Other changes reach the peer from their origin or through a session.
                 let written_at = entry.header.version.timestamp;
                 let age =
                     *oldest_age.get_or_insert_with(|| self.shared.clock.now().since(written_at));
-                let is_behind = age > allowance.age_max;
-                let size = pushed_bytes(&entry, allowance);
-                if is_behind && size > LATEST_BYTES {
-                    skipped += 1;
+                let size = pushed_bytes(self.shared, &entry);
+                if age > allowance.age_max {
+                    if offers_late_writes {
+                        self.offer(&entry);
+                    } else {
+                        late += 1;
+                    }
+                    latest.push(entry, size);
                 } else {
                     bytes += size;
-                    chosen.push_back(entry);
-                }
-                while is_behind
-                    && bytes > LATEST_BYTES
-                    && let Some(oldest) = chosen.pop_front()
-                {
-                    bytes -= pushed_bytes(&oldest, allowance);
-                    skipped += 1;
+                    chosen.push(entry);
                 }
             }
             next = if bytes < allowance.frame_bytes { self.feed.try_next() } else { None };
         }
-        if skipped > 0 {
-            self.missed(skipped);
+        chosen.extend(latest.into_iter().map(|(entry, _)| entry));
+        if late > chosen.len() {
+            self.missed((late - chosen.len()) as u64);
         }
         chosen
+    }
+
+    /// Queues an offer of this node's write. Also relays a value that has come from another member,
+    /// which spares the writer's link a second copy.
+    fn offer(&self, entry: &FeedEntry) {
+        let Self { shared, connection, id, .. } = *self;
+        if entry.cause == Cause::Client {
+            if !offers::enqueue(shared, connection, entry) {
+                self.missed(1);
+            }
+        } else if entry.cause == Cause::Peer
+            && !shared.is_syncing()
+            && shared.connections().relays_to(shared.me.id, entry.header.origin, id)
+        {
+            offers::enqueue(shared, connection, entry);
+        }
     }
 
     fn missed(&self, writes: u64) {
@@ -274,31 +293,34 @@ impl<'a> Pusher<'a> {
         let peer = &self.connection.peer().name;
         // This is routine on a slow link.
         tracing::debug!(%peer, writes, "the peer missed pushes; a session will follow");
-        self.leave_to_session();
-    }
-
-    fn leave_to_session(&self) {
-        self.shared.statuses.change_lag(self.id, Lag::missed);
-        self.connection.request_session();
+        leave_to_session(self.shared, self.connection);
     }
 }
 
+/// Notes that the peer has not got some of this node's writes.
+pub(super) fn leave_to_session(shared: &Shared, connection: &PeerConnection) {
+    shared.statuses.change_lag(connection.peer().id, Lag::missed);
+    connection.request_session();
+}
+
+/// Whether an entry has a new value that would hold up the writes behind it.
+fn is_large(shared: &Shared, entry: &FeedEntry) -> bool {
+    !entry.is_touch && entry.header.content.size() >= shared.limits.header_only_bytes_min
+}
+
 /// Returns how much of a frame a feed entry takes up.
-fn pushed_bytes(entry: &FeedEntry, allowance: PushAllowance) -> usize {
-    let size = entry.header.content.size();
-    let is_sent = !entry.is_touch && size < allowance.value_bytes;
-    wire::record_bytes(entry.key.as_bytes().len(), if is_sent { size } else { 0 })
+fn pushed_bytes(shared: &Shared, entry: &FeedEntry) -> usize {
+    let is_sent = !entry.is_touch && !is_large(shared, entry);
+    let size = if is_sent { entry.header.content.size() } else { 0 };
+    wire::record_bytes(entry.key.as_bytes().len(), size)
 }
 
 /// Returns what to push for a feed entry. If the value has to be read from the store, the result may
 /// be newer than the entry.
-async fn load(
-    shared: &Shared,
-    entry: &FeedEntry,
-    size_max: u64,
-) -> Result<Option<Pushed>, StorageError> {
+async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<Pushed>, StorageError> {
     let FeedEntry { key, header, replaced, .. } = entry;
-    let is_at_hand = entry.body.is_some() && header.content.size() < size_max;
+    let size_max = shared.limits.header_only_bytes_min;
+    let is_at_hand = entry.body.is_some() && !is_large(shared, entry);
     let (header, body) = if entry.is_touch {
         (header.clone(), None)
     } else if is_at_hand {
@@ -330,9 +352,9 @@ pub(super) async fn merge_pushes(
     while let Some(frame) = stream.receive().await? {
         match wire::decode(&frame)? {
             Push::Records { now, records } => {
-                let is_taken = take_pushed(shared, from, now, records).await?;
-                let answer = if is_taken { PushAnswer::Durable } else { PushAnswer::NotStored };
-                send(stream, &answer).await?;
+                let count = records.len() as u64;
+                let merged = merge_frame(shared, now, records).await;
+                send(stream, &answer_push(shared, connection, count, merged)?).await?;
             }
             Push::Summary(summary) => {
                 shared.statuses.note_summary(from.id, summary);
@@ -354,38 +376,11 @@ pub(super) async fn merge_pushes(
     Ok(())
 }
 
-/// Merges one frame, sent at `now` by the peer's clock. Returns whether every record was accepted.
-async fn take_pushed(
+async fn merge_frame(
     shared: &Shared,
-    from: &Member,
     now: Timestamp,
     records: Vec<Pushed>,
-) -> Result<bool, StreamError> {
-    let count = records.len() as u64;
-    shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
-    if !shared.store.clocks().accepts_push(now) {
-        shared.metrics.pushes_untaken.inc_by(count);
-        shared.request_session(from.id);
-        return Ok(false);
-    }
-    shared.check_time(records.iter().map(|record| &record.header))?;
-    let is_taken = match merge(shared, records).await {
-        Ok(is_complete) => is_complete,
-        Err(StreamError::Write(_)) if shared.store.disk().merge_pause().is_some() => {
-            // A session will deliver these once there is disk space.
-            shared.metrics.merges_paused.inc_by(count);
-            return Ok(false);
-        }
-        Err(error) => return Err(error),
-    };
-    if !is_taken {
-        shared.request_session(from.id);
-    }
-    Ok(is_taken)
-}
-
-/// Merges pushed records, and returns whether all of them could be.
-async fn merge(shared: &Shared, records: Vec<Pushed>) -> Result<bool, StreamError> {
+) -> Result<Applied, StreamError> {
     let replaced: Vec<Dot> = records.iter().filter_map(|record| record.replaced).collect();
     let mut whole = Vec::new();
     let mut headers = Vec::new();
@@ -396,5 +391,46 @@ async fn merge(shared: &Shared, records: Vec<Pushed>) -> Result<bool, StreamErro
         }
     }
     let whole = check_values(&shared.store, whole).await?;
-    Ok(shared.store.sessions().apply_pushed(whole, headers, replaced).await?.is_complete())
+    merge_pushed(shared, now, whole, headers, replaced).await
+}
+
+/// Merges what a peer has pushed or offered, unless its clock, which shows `now`, is wrong.
+pub(super) async fn merge_pushed(
+    shared: &Shared,
+    now: Timestamp,
+    records: Vec<(Key, Record)>,
+    headers: Vec<(Key, Header)>,
+    replaced: Vec<Dot>,
+) -> Result<Applied, StreamError> {
+    if !shared.store.clocks().accepts_push(now) {
+        return Err(StreamError::Clocks);
+    }
+    let whole = records.iter().map(|(_, record)| &record.header);
+    shared.check_time(whole.chain(headers.iter().map(|(_, header)| header)))?;
+    Ok(shared.store.sessions().apply_pushed(records, headers, replaced).await?)
+}
+
+/// Returns the answer to a push or an offer of `count` records. A session fetches those that were
+/// not merged.
+pub(super) fn answer_push(
+    shared: &Shared,
+    connection: &PeerConnection,
+    count: u64,
+    merged: Result<Applied, StreamError>,
+) -> Result<PushAnswer, StreamError> {
+    shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
+    match merged {
+        Ok(applied) if applied.is_complete() => return Ok(PushAnswer::Durable),
+        Ok(_) => connection.request_session(),
+        Err(StreamError::Clocks) => {
+            shared.metrics.pushes_untaken.inc_by(count);
+            connection.request_session();
+        }
+        Err(StreamError::Write(_)) if shared.store.disk().merge_pause().is_some() => {
+            // A session will deliver these once there is disk space.
+            shared.metrics.merges_paused.inc_by(count);
+        }
+        Err(error) => return Err(error),
+    }
+    Ok(PushAnswer::NotStored)
 }

@@ -17,6 +17,7 @@ use super::shared::Shared;
 use super::stream::{StreamError, check_response, merge_error, receive, send};
 use super::timing::SHORT_PAUSE;
 use super::transfer::Transfer;
+use crate::lanes::{LANES_PROTOCOL, Lane};
 use crate::peer::{PeerError, Stream, StreamKind};
 use kvs_core::model::member::{StoreSummary, SyncResult};
 use kvs_core::model::{Key, NodeId, Record, Timestamp};
@@ -195,9 +196,10 @@ impl Pull<'_> {
                 }
                 Ok(Step::Send(Request::End { .. })) => {
                     // The responder sends no more values once it has answered the end.
-                    transfer.fetch().await?;
+                    self.fetch_values(transfer).await?;
                     transfer.send(Request::End { summary: shared.summary() }).await?;
                     self.handle_response(transfer).await?;
+                    continue;
                 }
                 Ok(Step::Send(request)) => {
                     let is_first = self.initiator.peer().is_none();
@@ -212,7 +214,7 @@ impl Pull<'_> {
                 Ok(Step::Done(summary)) => return Ok(summary),
                 // A peer whose disk is full still sends its values.
                 Err(paused @ SessionError::Paused(_)) => {
-                    transfer.fetch().await?;
+                    transfer.fetch_up_to(Lane::Large).await?;
                     return Err(paused.into());
                 }
                 Err(error) => return Err(error.into()),
@@ -222,6 +224,18 @@ impl Pull<'_> {
                 transfer.take_turn()?;
             }
         }
+    }
+
+    /// Only one side fetches at a time, so both fetch their medium values before any large one.
+    async fn fetch_values(&self, transfer: &mut Outgoing<'_>) -> Result<(), StreamError> {
+        transfer.fetch_up_to(Lane::Medium).await?;
+        if transfer.lacks_values() && self.connection.link.protocol() >= LANES_PROTOCOL {
+            transfer.send(Request::Yield).await?;
+            if check_response(transfer.receive().await?.0)? != Response::Stored {
+                return Err(StreamError::unexpected());
+            }
+        }
+        transfer.fetch_up_to(Lane::Large).await
     }
 
     /// Merges a batch while the next one is on its way.
@@ -236,7 +250,7 @@ impl Pull<'_> {
         if let Some(request) = ahead {
             transfer.send(request).await?;
         }
-        let applied = transfer.merge(records, headers).await?;
+        let applied = transfer.merge_and_note_lacking(records, headers).await?;
         if has_asked {
             self.handle_response(transfer).await?;
         }
@@ -337,7 +351,7 @@ async fn serve(
         exchange(shared, id, (own, own_sums), (high_water, sums), stream, Side::Acceptor).await?;
     let mut transfer = Transfer::new(shared, connection, stream, opened);
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
-    transfer.fetch().await?;
+    transfer.fetch_up_to(Lane::Large).await?;
     transfer.finish().await?;
     complete(shared, connection, start, first, last).await?;
     // This goes last, because the initiator takes it as proof that this node has all its writes.
@@ -358,6 +372,11 @@ async fn answer_requests(
             Request::Begin { summary, .. } => {
                 shared.statuses.note_summary(connection.peer().id, summary);
                 first = Some(summary);
+            }
+            Request::Yield => {
+                transfer.fetch_up_to(Lane::Medium).await?;
+                transfer.send(Response::Stored).await?;
+                continue;
             }
             Request::End { .. } => {}
             _ => transfer.take_turn()?,
@@ -394,7 +413,7 @@ async fn accept(
     headers: Vec<HeaderOnly>,
 ) -> Result<Response, StreamError> {
     let count = (records.len() + headers.len()) as u64;
-    match transfer.merge(records, headers).await {
+    match transfer.merge_and_note_lacking(records, headers).await {
         Err(StreamError::Paused(why)) => {
             shared.metrics.merges_paused.inc_by(count);
             return Ok(Response::Paused(why.to_string()));

@@ -15,6 +15,7 @@ use super::pacer::InitialState;
 use super::partial::TransferBuffers;
 use super::status::Statuses;
 use super::stream::StreamError;
+use super::values::InTransit;
 use super::waiters::SyncWaiters;
 use crate::peer::Link;
 use crate::quorum::Quorum;
@@ -52,6 +53,9 @@ pub(super) struct Shared {
     pub(super) connected: watch::Sender<Connected>,
     pub(super) waiters: SyncWaiters,
     pub(super) buffers: TransferBuffers,
+    /// The large values that this node is fetching, and those that it is sending.
+    pub(super) arriving: Arc<InTransit>,
+    pub(super) leaving: Arc<InTransit>,
     /// The memory for peers' contexts. Has [`RUNS_HELD_MAX`] permits.
     pub(super) runs: Arc<Semaphore>,
     /// All members and their states, from gossip.
@@ -112,7 +116,6 @@ impl Shared {
             heartbeat: self.heartbeat,
             round_trip: link.round_trip(),
             received: link.received(),
-            large_value_bytes: self.limits.header_only_bytes_min,
         };
         PeerConnection::new(link, self.clock.instant(), initial)
     }

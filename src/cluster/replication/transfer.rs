@@ -1,14 +1,15 @@
 //! Moves the records of an open sync session, in the same way for both sides.
 //!
 //! A message with many records is sent in parts, and on a slow link the parts are merged as they
-//! arrive. For a large value, only the header is sent at first. The value is fetched in chunks
-//! after the small records. A brief connection therefore makes progress, even if it ends before the
-//! session is complete.
+//! arrive. For a large value, only the header is sent at first, and the [values] are fetched after
+//! the small records. A brief connection therefore makes progress, even if it ends before the session
+//! is complete.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::marker::PhantomData;
 
 use bytes::Bytes;
+use rand::seq::SliceRandom as _;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
@@ -16,19 +17,19 @@ use super::connection::PeerConnection;
 use super::shared::Shared;
 use super::stream::{StreamError, check_response, check_values, merge_error, receive, send};
 use super::timing::SLOW;
+use super::values::{self, Requester, Sent};
+use crate::lanes::Lane;
 use crate::peer::Stream;
-use kvs_core::model::{Content, Header, Key, Record};
-use kvs_core::proto::reconcile::{Replica, SessionError, SessionLimits};
-use kvs_core::proto::wire::bulk::{self, Bulk, PartRecord, SessionMessage, WantedValue};
-use kvs_core::proto::wire::{self, FRAME_BYTES_MAX, HeaderOnly, Request, Response, WireRecord};
+use kvs_core::model::{Header, Key, Record};
+use kvs_core::proto::reconcile::SessionLimits;
+use kvs_core::proto::wire::bulk::{self, Bulk, PartRecord, SessionMessage};
+use kvs_core::proto::wire::{self, HeaderOnly, Request, Response, WireRecord};
 use kvs_store::{Applied, Exchange};
 
-/// The size of the chunks of a large value.
-const CHUNK_BYTES: usize = 16 << 10;
 /// The limit on the parts of one message. An honest peer sends a quarter of this.
 const PARTS_BYTES_MAX: usize = 4 << 20;
 /// Values are fetched before the end of the session once this many are lacking.
-const LACKING_MAX: usize = 256;
+const LACKING_MAX: usize = 4096;
 
 /// One side of an open session, which sends messages of type `Out` and receives `In`.
 pub(super) struct Transfer<'a, Out, In> {
@@ -40,8 +41,8 @@ pub(super) struct Transfer<'a, Out, In> {
     _permits: Vec<OwnedSemaphorePermit>,
     /// Whether it has changed this node's records.
     summary_changed: bool,
-    /// The hashes of the values that are needed, but of which only the header has arrived.
-    lacking: BTreeMap<Key, [u8; 32]>,
+    /// The records that are needed, but of which only the header has arrived.
+    lacking: BTreeMap<Key, Header>,
     /// Records that have arrived, and when to merge them at the latest.
     unmerged: Vec<WireRecord>,
     merge_at: Option<Instant>,
@@ -112,18 +113,18 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         Ok(send(self.stream, &message).await?)
     }
 
-    async fn send_bulk(&mut self, bulk: Bulk) -> Result<(), StreamError> {
-        Ok(send(self.stream, &Out::from_bulk(bulk)).await?)
-    }
-
     /// Receives the next request or response, and meanwhile sends the values that the peer asks
     /// for. Keep the returned frame, and with it its share of the memory budget, until the message
     /// is handled.
     pub(super) async fn receive(&mut self) -> Result<(In, Bytes), StreamError> {
         let mut parts: Vec<PartRecord> = Vec::new();
         let mut bytes = 0;
+        let mut sent: Option<Sent> = None;
         loop {
             let frame = self.next_frame().await?;
+            if let Some(sent) = sent.take() {
+                sent.arrived(self.shared.clock.instant());
+            }
             match wire::decode::<In>(&frame)?.into_bulk() {
                 Err(mut message) => {
                     // The caller merges them all. That changes nothing for those merged early.
@@ -144,11 +145,19 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
                     }
                     parts.extend(records);
                 }
-                Ok(Bulk::Fetch(wanted)) => {
-                    self.take_turn()?;
-                    self.send_values(wanted).await?;
+                Ok(request) => {
+                    self.end_turn();
+                    let (stream, exchange) = (&mut *self.stream, Some(&self.exchange));
+                    let serve = values::serve_fetch(
+                        self.shared,
+                        self.connection,
+                        stream,
+                        request,
+                        Out::from_bulk,
+                        exchange,
+                    );
+                    sent = Some(serve.await?);
                 }
-                Ok(Bulk::Value { .. } | Bulk::Chunk(_)) => return Err(StreamError::unexpected()),
             }
         }
     }
@@ -188,133 +197,82 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     }
 
     /// Merges the peer's records and headers, and remembers which values are lacking.
-    pub(super) async fn merge(
+    pub(super) async fn merge_and_note_lacking(
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
     ) -> Result<Applied, StreamError> {
-        let present = headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
-        let whole = records.iter().map(|(_, record)| &record.header);
-        self.shared.check_time(whole.chain(present.clone().map(|(_, header)| header)))?;
-        let hashes: BTreeMap<_, _> =
-            present.map(|(key, it)| (key.clone(), value_of(it).0)).collect();
-        let applied = self.exchange.apply(records, headers).await;
-        let applied = applied.map_err(|error| merge_error(&self.shared.store, error))?;
-        self.summary_changed |= applied.replaced > 0;
-        for key in &applied.lacking {
-            self.lacking.insert(key.clone(), hashes.get(key).copied().unwrap_or_default());
-        }
+        let present = headers.iter().filter_map(|(key, it)| Some((key.clone(), it.clone()?)));
+        let mut present: BTreeMap<_, _> = present.collect();
+        let applied = self.merge(records, headers).await?;
+        self.lacking.extend(applied.lacking.iter().filter_map(|key| present.remove_entry(key)));
         Ok(applied)
     }
 
-    /// Like [`Self::fetch`], but only if many values are lacking.
-    pub(super) async fn fetch_if_many(&mut self) -> Result<(), StreamError> {
-        if self.lacking.len() >= LACKING_MAX { self.fetch().await } else { Ok(()) }
+    pub(super) fn lacks_values(&self) -> bool {
+        !self.lacking.is_empty()
     }
 
-    /// Fetches and merges the values that are lacking. The peer must be waiting for a message.
-    pub(super) async fn fetch(&mut self) -> Result<(), StreamError> {
-        let mut hashes = BTreeSet::new();
-        let mut wanted = Vec::new();
-        for (key, hash) in std::mem::take(&mut self.lacking) {
-            // Several keys may have the same value, but only one can resume it.
-            let offset = if hashes.insert(hash) { self.shared.buffers.offset(&hash) } else { 0 };
-            wanted.push(WantedValue { key, hash, offset: offset as u64 });
+    /// Fetches all lanes, but only if many values are lacking.
+    pub(super) async fn fetch_if_many(&mut self) -> Result<(), StreamError> {
+        if self.lacking.len() >= LACKING_MAX { self.fetch_up_to(Lane::Large).await } else { Ok(()) }
+    }
+
+    /// Fetches and merges the lacking values of this lane and of any lane for smaller values. The
+    /// peer must be waiting for a message.
+    pub(super) async fn fetch_up_to(&mut self, lane: Lane) -> Result<(), StreamError> {
+        let is_due = |_: &Key, header: &mut Header| Lane::of(header.content.size()) <= lane;
+        let mut named: Vec<_> = self.lacking.extract_if(.., is_due).collect();
+        if named.is_empty() {
+            return Ok(());
         }
-        // Finish what was begun before starting on another value.
-        wanted.sort_by_key(|value| value.offset == 0);
-        for wanted in wanted.chunks(LACKING_MAX) {
-            self.send_bulk(Bulk::Fetch(wanted.to_vec())).await?;
-            for value in wanted {
-                self.receive_value(value.key.clone()).await?;
-            }
-        }
-        self.merge_unmerged().await
+        self.end_turn();
+        // Peers that work through one backlog in the same order would ask for the same values.
+        named.shuffle(&mut self.shared.clock.rng());
+        values::fetch(self.shared, self.connection, self, named).await
     }
 
     /// Unites the contexts after a complete session.
     pub(super) async fn finish(&mut self) -> Result<(), StreamError> {
         // A value that is still on its way would count as seen, and so as deleted.
-        debug_assert!(self.unmerged.is_empty(), "everything that has arrived is merged");
+        debug_assert!(self.unmerged.is_empty() && !self.lacks_values(), "everything is merged");
         if self.exchange.finish().await? {
             self.connection.request_session();
-        }
-        // A sender reserves nothing, or it would send the same records over its slow link again.
-        if self.stream.bytes_received() > self.stream.bytes_sent() {
-            self.shared.connections().reserve_turns(self.connection, self.shared.clock.instant());
-        }
-        Ok(())
-    }
-
-    async fn next_bulk(&mut self) -> Result<Bulk, StreamError> {
-        let message: In = wire::decode(&self.next_frame().await?)?;
-        message.into_bulk().map_err(In::interruption)
-    }
-
-    async fn receive_value(&mut self, key: Key) -> Result<(), StreamError> {
-        let Bulk::Value { header, offset } = self.next_bulk().await? else {
-            return Err(StreamError::unexpected());
-        };
-        let Some(header) = header else {
-            return self.merge(Vec::new(), vec![(key, None)]).await.map(drop);
-        };
-        let (hash, size) = value_of(&header);
-        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
-        // The size is the peer's claim, and `resume` allocates all of it.
-        if size > FRAME_BYTES_MAX || offset > size {
-            return Err(StreamError::unexpected());
-        }
-        let buffers = &self.shared.buffers;
-        let began = self.shared.clock.instant();
-        let mut value = buffers.resume(hash, size, offset, began).ok_or_else(StreamError::busy)?;
-        while value.len() < size {
-            self.take_turn()?;
-            match self.next_bulk().await? {
-                Bulk::Chunk(chunk) if chunk.len() == CHUNK_BYTES.min(size - value.len()) => {
-                    value.append(&chunk);
-                }
-                _ => return Err(StreamError::unexpected()),
-            }
-        }
-        self.arrived(WireRecord { key, header, body: value.finish() });
-        let unmerged: usize = self.unmerged.iter().map(WireRecord::size).sum();
-        // A value that has taken long must not be lost to an error in the next moment.
-        let is_costly = offset > 0 || self.shared.clock.instant() - began > SLOW / 2;
-        if is_costly || unmerged >= self.shared.limits.records_bytes_max {
-            self.merge_unmerged().await?;
-        }
-        Ok(())
-    }
-
-    async fn send_values(&mut self, wanted: Vec<WantedValue>) -> Result<(), StreamError> {
-        for WantedValue { key, hash, offset } in wanted {
-            let record = self.shared.store.blocking(move |store| store.sessions().record(&key));
-            let record = record.await.map_err(SessionError::Store)?;
-            self.exchange.check()?;
-            let Some(Record { header, body }) = record else {
-                self.send_bulk(Bulk::Value { header: None, offset: 0 }).await?;
-                continue;
-            };
-            // The value may have been replaced since its header was sent.
-            let (current, size) = value_of(&header);
-            let offset = if current == hash && offset <= size as u64 { offset } else { 0 };
-            let value = self.shared.buffers.hold(current, body).ok_or_else(StreamError::busy)?;
-            self.send_bulk(Bulk::Value { header: Some(header), offset }).await?;
-            let rest = value.bytes.slice(usize::try_from(offset).unwrap_or_default()..);
-            for chunk in rest.chunks(CHUNK_BYTES) {
-                self.send_bulk(Bulk::Chunk(rest.slice_ref(chunk))).await?;
-            }
         }
         Ok(())
     }
 }
 
-impl<Out, In> Drop for Transfer<'_, Out, In> {
-    /// Gives up the turn and passes the changes on to the other peers, even if the session was cut.
-    fn drop(&mut self) {
+impl<Out: SessionMessage, In: Inbound> Requester for Transfer<'_, Out, In> {
+    async fn send_bulk(&mut self, bulk: Bulk) -> Result<(), StreamError> {
+        Ok(send(self.stream, &Out::from_bulk(bulk)).await?)
+    }
+
+    async fn receive_bulk(&mut self) -> Result<Bulk, StreamError> {
+        let message: In = wire::decode(&receive(self.stream).await?)?;
+        message.into_bulk().map_err(In::interruption)
+    }
+
+    async fn merge(
+        &mut self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+    ) -> Result<Applied, StreamError> {
+        let whole = records.iter().map(|(_, record)| &record.header);
+        self.shared.check_time(whole.chain(headers.iter().filter_map(|(_, it)| it.as_ref())))?;
+        let applied = self.exchange.apply(records, headers).await;
+        let applied = applied.map_err(|error| merge_error(&self.shared.store, error))?;
+        self.summary_changed |= applied.replaced > 0;
+        Ok(applied)
+    }
+}
+
+impl<Out, In> Transfer<'_, Out, In> {
+    /// Gives up the turn, if the session has it, and passes the changes on to the other peers.
+    fn end_turn(&self) {
         let now = self.shared.clock.instant();
         let is_slow = self.connection.pacer().is_turn_long(now);
-        self.connection.pacer().turn_ended(now, self.stream.bytes_answered());
+        self.connection.pacer().turn_ended(now);
         // Merged records are not pushed, so the others would fetch them over the slow link too.
         if is_slow
             && self.shared.settings.push
@@ -328,10 +286,8 @@ impl<Out, In> Drop for Transfer<'_, Out, In> {
     }
 }
 
-/// Returns the hash and size of a record's value. Both are zero for a tombstone.
-fn value_of(header: &Header) -> ([u8; 32], usize) {
-    match header.content {
-        Content::Value { hash, size, .. } => (hash, usize::try_from(size).unwrap_or(usize::MAX)),
-        Content::Tombstone => ([0; 32], 0),
+impl<Out, In> Drop for Transfer<'_, Out, In> {
+    fn drop(&mut self) {
+        self.end_turn();
     }
 }

@@ -40,6 +40,7 @@ fn the_schema_of_replication_is_pinned() {
     Schema::default()
         .bincode::<wire::bulk::Bulk>()
         .bincode::<wire::CutRange>()
+        .bincode::<wire::OfferMessage>()
         .bincode::<wire::Push>()
         .bincode::<wire::PushAnswer>()
         .bincode::<wire::Request>()

@@ -4,6 +4,7 @@ A case sleeps only where time is part of the scenario, such as an outage or a me
 """
 
 import json
+import os
 import shutil
 import socket
 import ssl
@@ -14,7 +15,20 @@ from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from .nodes import CONNECTED, DOWN, GOSSIP, HTTP, PEER, Failure, Site, endpoint, expect, values
+from .network import Unavailable
+from .nodes import (
+    CONNECTED,
+    DOWN,
+    GOSSIP,
+    HTTP,
+    PEER,
+    Cluster,
+    Failure,
+    Site,
+    endpoint,
+    expect,
+    values,
+)
 from .proxy import start_proxy
 
 Row = namedtuple("Row", "what measured target verdict")
@@ -445,7 +459,7 @@ def site_with_full_lanes(cluster, upload):
     time.sleep(3)  # the pushes have fallen behind, and have left the rest to a session
     lags = lags_meanwhile(cluster, writer, 2, lambda: reader.has(backlog))
     what = "a site at 1 Mbit/s: 2 bytes behind values of 8, 50 and 200 kB, at worst"
-    yield at_most(what, max(lags), 1.5, "s")
+    yield at_most(what, max(lags), 1, "s")
 
 
 @case("large-fast-down", 15, alone=True, upload=False)
@@ -549,6 +563,31 @@ def slow_neighbour(cluster):
     recover(cluster)
     seconds = cluster.spread(writer.write(values("large", 1, 1_000_000)), [fast])
     yield at_most("1 MB reaches a member at 20 Mbit/s, beside one at 256 kbit/s", seconds, 10, "s")
+
+
+@case("large-lan", 40, alone=True)
+def fast_members(cluster):
+    """Compares with the binary in KVS_TEST_OLD_BIN. The two clusters take turns."""
+    old = os.environ.get("KVS_TEST_OLD_BIN")
+    if not old:
+        raise Unavailable("KVS_TEST_OLD_BIN does not name the previous release")
+    (cluster.home / "old").mkdir()
+    clusters = [cluster, Cluster(old, cluster.home / "old", cluster.internet)]
+    writers, ratios = [mesh(it, 3)[0] for it in clusters], []
+    for turn in range(6):
+        data, seconds = values(f"large{turn}", 1000, 100_000), {}
+        for writer in writers[:: 1 if turn % 2 else -1]:
+            recover(writer.cluster)
+            keys, began = writer.status()["keys"] + len(data), time.monotonic()
+            with ThreadPoolExecutor(8) as pool:
+                list(pool.map(lambda item: writer.write(dict([item])), data.items()))
+            nodes = writer.cluster.nodes
+            cluster.wait_each("all have it", nodes, lambda node: node.status()["keys"] == keys)
+            seconds[writer] = time.monotonic() - began
+        ratios.append(seconds[writers[0]] / seconds[writers[1]])
+    what = "LAN of 3: 1,000 x 100 kB, relative to the previous release, median of 5"
+    # The first turn warms both clusters up.
+    yield at_most(what, statistics.median(ratios[1:]), 1.3, "times")
 
 
 # --- hubs -----------------------------------------------------------------------------------------

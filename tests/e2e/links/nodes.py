@@ -109,9 +109,9 @@ class Site(Node):
 
 
 class Cluster(BaseCluster):
-    def __init__(self, binary, home):
+    def __init__(self, binary, home, internet=None):
         super().__init__(binary, home)
-        self.internet = Internet()
+        self.internet = internet or Internet()
         self.exchanges = 0
 
     def compile(self, name, *options):

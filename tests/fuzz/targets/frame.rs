@@ -13,8 +13,8 @@ use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::sketch::Sketch;
 use kvs_core::proto::wire::bulk::{self, Bulk, SessionMessage, WantedValue};
 use kvs_core::proto::wire::{
-    self, BlockSummary, CutRange, HeaderOnly, Push, Pushed, Range, RecordBatch, Request, Response,
-    Wanted, WantedMode, WireRecord,
+    self, BlockSummary, CutRange, HeaderOnly, OfferMessage, Push, Pushed, Range, RecordBatch,
+    Request, Response, Wanted, WantedMode, WireRecord,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -145,6 +145,7 @@ fn decode_all(message: &[u8]) {
             check(WireRecord { key, header, body: body.unwrap_or_default() });
         }
     }
+    decode::<OfferMessage>(message);
     match decode::<Request>(message).inspect(check_parts) {
         Some(Request::Bulk(Bulk::Part(records))) => {
             let fits = records.iter().all(|(list, _)| *list == 0);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Cluster, SECOND, with_cluster};
+use super::{Cluster, SECOND, with_cluster, with_older_nodes};
 use crate::topology::{Location, Rate, Topology};
 
 const CONTACT: Duration = Duration::from_secs(20);
@@ -79,8 +79,10 @@ fn a_small_write_overtakes_a_large_value_and_nobody_is_down() {
 #[test]
 #[ignore = "slow"]
 fn a_slow_member_that_is_behind_four_peers_receives_the_data_once() {
-    for (values, bytes) in [(200, 4_000), (2, 400_000)] {
-        with_cluster(5, with_slow_member(5, Rate::kbit(256, SECOND)), async |cluster| {
+    // With a short queue, the round trips do not show that the link is full.
+    let cases = [(200, 4_000, SECOND), (2, 400_000, SECOND), (1, 800_000, SECOND / 8)];
+    for (values, bytes, queue) in cases {
+        with_cluster(5, with_slow_member(5, Rate::kbit(256, queue)), async |cluster| {
             let cut = cluster.isolate(4);
             sleep(APART).await;
             for value in 0..values {
@@ -100,13 +102,13 @@ fn a_slow_member_that_is_behind_four_peers_receives_the_data_once() {
     }
 }
 
-/// Large values are left to sessions, so one side starts another as soon as the last has ended.
+/// An older peer gets large values only in sessions, so one starts as soon as the last has ended.
 #[test]
 fn a_requested_sync_gets_its_turn_between_the_sessions_of_a_busy_writer() {
     let (rate, bytes) = (Rate::kbit(1_000, SECOND), 100_000);
     let askers: [&[usize]; 3] = [&[0], &[1], &[0, 1]];
     for (writer, askers) in [0, 1].into_iter().flat_map(|writer| askers.map(|it| (writer, it))) {
-        with_cluster(2, with_slow_member(2, rate), async |cluster| {
+        with_older_nodes(&[1], 2, with_slow_member(2, rate), async |cluster| {
             let write = async |cluster: &mut Cluster| {
                 cluster.put(writer, bytes).await;
                 sleep(rate.time(bytes)).await;
@@ -147,26 +149,150 @@ async fn worst_lag(cluster: &mut Cluster, rate: Rate, percent: u32) -> Duration 
             (0..cluster.world.plan.nodes).any(|slot| !cluster.has(slot, key))
         });
     }
-    println!("at {percent}% of the rate, the worst lag is {worst:?}");
+    let (sent, _) = cluster.take_traffic()[0];
+    let copies = sent.stream_bytes * 100 / (cluster.keys_written * bytes) as u64;
+    println!(
+        "at {percent}% of the rate, the worst lag is {worst:?}, and the writer sent {copies}%"
+    );
     worst
 }
 
-/// The writer and one peer always have another session to run, which the third node has to wait for.
+/// At 70%, the writer's link has no room for a second copy, so its peers must help each other.
 #[test]
-fn a_busy_writer_does_not_starve_a_distant_member() {
-    let rate = Rate::kbit(1_000, SECOND);
+fn distant_members_keep_up_with_a_busy_writer() {
+    let rate = Rate::kbit(1_000, SECOND / 4);
     let distant = Location { rate: Some(rate), distance: SECOND / 40, ..Location::default() };
-    with_cluster(3, Topology { locations: vec![distant; 3] }, async |cluster| {
-        assert!(worst_lag(cluster, rate, 45).await < 100 * SECOND);
-    });
+    for (percent, seconds) in [(45, 10), (70, 30)] {
+        with_cluster(3, Topology { locations: vec![distant; 3] }, async |cluster| {
+            assert!(worst_lag(cluster, rate, percent).await < seconds * SECOND);
+        });
+    }
 }
 
 /// The link has no room for a second copy, so the others must get the values from each other.
 #[test]
-fn a_busy_writer_on_a_slow_link_stays_with_one_peer() {
+fn a_busy_writer_on_a_slow_link_sends_each_value_once() {
     let rate = Rate::kbit(1_000, SECOND);
     let slow = Location { rate: Some(rate), ..Location::default() };
     with_cluster(5, Topology { locations: vec![slow] }, async |cluster| {
-        assert!(worst_lag(cluster, rate, 90).await < 45 * SECOND);
+        assert!(worst_lag(cluster, rate, 90).await < 15 * SECOND);
+    });
+}
+
+#[test]
+fn one_value_leaves_a_slow_member_once() {
+    let (rate, bytes) = (Rate::kbit(256, SECOND), 400_000);
+    with_cluster(5, with_slow_member(5, rate), async |cluster| {
+        cluster.put(4, bytes).await;
+        cluster.until(rate.time(bytes) * 3 / 2, "all have it", Cluster::is_complete).await;
+    });
+}
+
+/// The slow member is the nearest, so it is the first to ask for the value.
+#[test]
+fn a_member_does_not_wait_for_a_slow_one_to_receive_a_value() {
+    let far = Location { distance: SECOND / 40, ..Location::default() };
+    let slow = Location { rate: Some(Rate::kbit(128, SECOND / 4)), ..Location::default() };
+    with_cluster(3, Topology { locations: vec![far, far, slow] }, async |cluster| {
+        let key = cluster.put(0, 1_000_000).await;
+        cluster.until(12 * SECOND, "the fast one has it", |it| it.has(1, &key)).await;
+        assert!(!cluster.has(2, &key));
+    });
+}
+
+#[test]
+fn a_large_value_counts_as_replicated_once_it_is_stored_and_needs_no_session() {
+    with_cluster(2, with_slow_member(2, Rate::kbit(256, SECOND)), async |cluster| {
+        let peer = cluster.node(1).identity.node;
+        let written_at = Instant::now();
+        let key = cluster.put(0, 100_000).await;
+        let is_confirmed = |it: &Cluster| {
+            let writer = it.node(0);
+            let is_seen = writer.store.sessions().unseen(peer) == Some(0);
+            let has_lag = writer.peers.borrow()[&peer].unconfirmed_since.is_some();
+            assert!(it.has(1, &key) || (!is_seen && has_lag), "it is confirmed too early");
+            is_seen && !has_lag
+        };
+        sleep(SECOND / 10).await;
+        cluster.until(5 * SECOND, "it is confirmed", is_confirmed).await;
+        let synced_from = cluster.node(0).peers.borrow()[&peer].synced_from;
+        assert!(synced_from < Some(written_at.into_std()));
+    });
+}
+
+/// The key is overwritten several times in each round trip, so no offered version is still there
+/// when the peer asks for it.
+#[test]
+fn a_large_value_that_keeps_changing_arrives_and_holds_up_no_other() {
+    let rate = Rate::kbit(1_000, SECOND / 4);
+    let slow = Location { rate: Some(rate), distance: SECOND / 20, ..Location::default() };
+    with_cluster(2, Topology { locations: vec![slow] }, async |cluster| {
+        let hot = cluster.put(0, 30_000).await;
+        let mut other = None;
+        for round in 0..200 {
+            cluster.overwrite(0, &hot, 30_000).await;
+            if round == 100 {
+                other = Some(cluster.put(0, 30_000).await);
+            }
+            sleep(SECOND / 40).await;
+        }
+        assert!(cluster.has(1, &hot) && other.is_some_and(|key| cluster.has(1, &key)));
+    });
+}
+
+#[test]
+fn a_returning_member_does_not_wait_for_a_slow_peer_that_has_the_same_values() {
+    let link = |kbit| Location {
+        rate: Some(Rate::kbit(kbit, SECOND / 4)),
+        distance: SECOND / 50,
+        ..Location::default()
+    };
+    let locations = vec![link(128), link(20_000), link(20_000)];
+    with_cluster(3, Topology { locations }, async |cluster| {
+        let cut = cluster.isolate(2);
+        for _ in 0..30 {
+            cluster.put(1, 200_000).await;
+        }
+        let has_all = |it: &Cluster| it.node(0).store.counts().keys == 30;
+        cluster.until(600 * SECOND, "the slow one has them", has_all).await;
+        // The slow peer is the first to be reached.
+        let second_cut = cluster.world.network().cut([(1, 2), (2, 1)].into());
+        cluster.world.network().uncut(cut);
+        sleep(10 * SECOND).await;
+        cluster.world.network().uncut(second_cut);
+        cluster.until(20 * SECOND, "all have them", Cluster::is_complete).await;
+    });
+}
+
+/// The pushes cannot keep up with the burst, and the next session has to wait for the running one.
+#[test]
+fn a_burst_of_small_values_overtakes_the_large_values_of_a_session() {
+    with_cluster(2, with_slow_member(2, Rate::kbit(1_000, SECOND / 4)), async |cluster| {
+        let cut = cluster.isolate(1);
+        sleep(APART).await;
+        for _ in 0..50 {
+            cluster.put(0, 200_000).await;
+        }
+        cluster.world.network().uncut(cut);
+        sleep(10 * SECOND).await;
+        let mut keys = Vec::new();
+        for _ in 0..60 {
+            keys.push(cluster.put(0, 8_000).await);
+        }
+        cluster.until(15 * SECOND, "the burst", |it| keys.iter().all(|key| it.has(1, key))).await;
+    });
+}
+
+#[test]
+fn a_value_that_grows_in_the_queue_leaves_its_lane() {
+    with_cluster(2, with_slow_member(2, Rate::kbit(1_000, SECOND / 4)), async |cluster| {
+        cluster.put(0, 60_000).await;
+        sleep(SECOND / 10).await;
+        let growing = cluster.put(0, 20_000).await;
+        cluster.overwrite(0, &growing, 3_000_000).await;
+        sleep(2 * SECOND).await;
+        let key = cluster.put(0, 20_000).await;
+        cluster.until(2 * SECOND, "the next value of that lane", |it| it.has(1, &key)).await;
+        cluster.until(40 * SECOND, "the one that has grown", Cluster::is_complete).await;
     });
 }

@@ -139,12 +139,6 @@ impl Stream {
         self.bytes_received
     }
 
-    /// Returns the number of bytes that had been sent when the last frame arrived.
-    #[must_use]
-    pub fn bytes_answered(&self) -> u64 {
-        self.bytes_answered
-    }
-
     /// Returns how long the slowest permitted link needs for what was sent since the last frame
     /// arrived, and for `more` bytes. Those may still be in a buffer, so the peer's silence during
     /// that time means nothing.

@@ -31,9 +31,6 @@ const WINDOW_BYTES_MAX: usize = 1 << 20;
 const FRAME_BYTES_MAX: usize = 256 << 10;
 /// The size of the batches of a session that may be duplicating another.
 const TRIAL_BYTES: usize = 32 << 10;
-/// A link counts as fast once a session has delivered [`SAMPLE_BYTES_MIN`] at this rate.
-const FAST_BYTES_PER_SECOND: u32 = 500_000;
-const SAMPLE_BYTES_MIN: u64 = 16 << 10;
 
 /// What is known about a connection when it opens.
 #[derive(Clone, Copy)]
@@ -49,8 +46,6 @@ pub(super) struct InitialState {
     pub(super) round_trip: Duration,
     /// [`Link::received`](crate::peer::Link::received).
     pub(super) received: u64,
-    /// The size from which a session sends a value in chunks.
-    pub(super) large_value_bytes: u64,
 }
 
 /// What the peer's silence means, from the shortest to the longest.
@@ -122,8 +117,6 @@ pub(super) enum Moving {
 pub(super) struct PushAllowance {
     /// The target size. A frame exceeds it by at most one record.
     pub(super) frame_bytes: usize,
-    /// Values of this size or more are left to a session.
-    pub(super) value_bytes: u64,
     /// If writes have waited for longer than this, all but the latest are left to a session.
     pub(super) age_max: Duration,
 }
@@ -149,12 +142,10 @@ pub(super) struct Pacer {
     failures: u32,
 
     moving: Moving,
-    /// When the next turn was reserved. That turn uses it up, as does a session that needs none.
-    reserved_at: Option<Instant>,
     /// Whether there is much to exchange with the peer. The next complete session clears it.
     has_backlog: bool,
-    /// Whether a session has shown that the link takes large values quickly.
-    is_fast: bool,
+    /// How long each chunk of the peer's latest large values took to arrive.
+    chunk_time: Option<Duration>,
 
     window_bytes: usize,
     in_flight_bytes: usize,
@@ -179,9 +170,8 @@ impl Pacer {
             backoff: Backoff::default(),
             failures: 0,
             moving: Moving::No,
-            reserved_at: None,
             has_backlog: is_syncing,
-            is_fast: false,
+            chunk_time: None,
             window_bytes: WINDOW_BYTES_MIN,
             in_flight_bytes: 0,
         }
@@ -286,7 +276,6 @@ impl Pacer {
         // A later request stays open. Its write may be in a range that had been compared already.
         self.synced = Some(start);
         self.has_backlog = false;
-        self.reserved_at = None;
     }
 
     /// This node's own attempt at a session has ended. `waiters` was counted when it began.
@@ -339,17 +328,6 @@ impl Pacer {
         self.moving
     }
 
-    /// Puts the next turn ahead of all those that begin or are reserved after `now`.
-    pub(super) fn reserve_turn(&mut self, now: Instant) {
-        self.reserved_at.get_or_insert(now);
-    }
-
-    /// The time by which turns are ordered. A session waits only for an earlier turn.
-    pub(super) fn turn_time(&self, now: Instant) -> Instant {
-        let since = if let Moving::Since(since) = self.moving { since } else { now };
-        self.reserved_at.map_or(since, |at| at.min(since))
-    }
-
     /// The session is about to move its first records, or more of them.
     pub(super) fn turn_wanted(&mut self, now: Instant) {
         self.has_backlog |= self.is_turn_long(now);
@@ -370,13 +348,9 @@ impl Pacer {
         }
     }
 
-    /// The session is over, complete or not. The peer is known to have received `delivered` bytes.
-    pub(super) fn turn_ended(&mut self, now: Instant, delivered: u64) {
-        let Moving::Since(since) = self.moving else { return };
-        self.reserved_at = None;
-        if delivered >= SAMPLE_BYTES_MIN {
-            self.is_fast = now - since <= Duration::from_secs(delivered) / FAST_BYTES_PER_SECOND;
-        }
+    /// The session has stopped moving records, for good or while it fetches large values.
+    pub(super) fn turn_ended(&mut self, now: Instant) {
+        let Moving::Since(_) = self.moving else { return };
         // After a slow session, the peer gets a moment to pass on what it has received. Otherwise
         // the others would get that over the slow link as well.
         self.moving = if self.is_turn_long(now) { Moving::Until(now + SLOW) } else { Moving::No };
@@ -394,6 +368,17 @@ impl Pacer {
     }
 }
 
+/// How fast large values arrive.
+impl Pacer {
+    pub(super) fn chunks_received(&mut self, time_for_each: Duration) {
+        self.chunk_time = Some(time_for_each);
+    }
+
+    pub(super) fn chunk_time(&self) -> Option<Duration> {
+        self.chunk_time
+    }
+}
+
 /// How much may be pushed.
 impl Pacer {
     /// Frames that were sent on an earlier stream will never be acknowledged.
@@ -407,13 +392,9 @@ impl Pacer {
     }
 
     pub(super) fn push_allowance(&self) -> PushAllowance {
-        // A pushed value holds up the writes behind it, and is lost if the link is cut.
-        let value_bytes =
-            if self.is_fast { WINDOW_BYTES_MAX as u64 + 1 } else { self.initial.large_value_bytes };
         let is_congested = self.window_bytes < FRAME_BYTES_MAX && self.in_flight_bytes > 0;
         PushAllowance {
             frame_bytes: FRAME_BYTES_MAX.min(self.window_bytes / 2),
-            value_bytes,
             age_max: if is_congested { 2 * SLOW } else { Duration::MAX },
         }
     }
@@ -431,7 +412,6 @@ impl Pacer {
             self.window_bytes = WINDOW_BYTES_MAX.min(self.window_bytes + bytes);
         } else if took > 2 * SLOW {
             self.window_bytes = WINDOW_BYTES_MIN.max(self.window_bytes / 2);
-            self.is_fast = false;
         }
         self.in_flight_bytes -= bytes;
     }

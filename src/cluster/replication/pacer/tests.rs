@@ -16,7 +16,6 @@ const DIALER: InitialState = InitialState {
     heartbeat: ms(2000),
     round_trip: ROUND_TRIP,
     received: 0,
-    large_value_bytes: 4096,
 };
 const ACCEPTOR: InitialState = InitialState { is_dialed: false, ..DIALER };
 
@@ -161,19 +160,4 @@ fn the_window_grows_under_load_and_halves_when_a_push_is_late() {
 
     pacer.push_acknowledged(128 << 10, ms(3000));
     assert_eq!(fill_window(&mut pacer), 64);
-}
-
-#[test]
-fn large_values_are_pushed_only_while_the_link_is_known_to_be_fast() {
-    let (mut pacer, now) = open(DIALER);
-    assert_eq!(pacer.push_allowance().value_bytes, 4096);
-
-    // A session delivers a megabyte a second.
-    pacer.turn_granted(now);
-    pacer.turn_ended(now + ms(100), 100_000);
-    assert!(pacer.push_allowance().value_bytes > 1 << 20);
-
-    pacer.push_sent(1 << 20);
-    pacer.push_acknowledged(1 << 20, ms(3000));
-    assert_eq!(pacer.push_allowance().value_bytes, 4096);
 }

@@ -4,7 +4,6 @@ use super::*;
 use crate::replication::connection::PeerConnection;
 use crate::replication::connections::PeerConnections;
 use crate::replication::pacer::Liveness;
-use crate::replication::timing::LAN_ROUND_TRIP;
 
 const WAN: Duration = Duration::from_millis(50);
 
@@ -71,7 +70,7 @@ async fn a_session_waits_for_one_that_is_making_progress() {
     moving.pacer().tick(1, WAN);
 
     sleep(2 * SLOW).await;
-    moving.pacer().turn_ended(node.shared.clock.instant(), 0);
+    moving.pacer().turn_ended(node.shared.clock.instant());
     assert!(node.must_wait(3));
     sleep(SLOW).await;
     assert!(!node.must_wait(3));
@@ -93,28 +92,6 @@ async fn a_session_on_a_lan_waits_only_once_it_is_large_and_only_for_an_earlier_
     assert!(!node.all.take_turn(&later, now));
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_starved_peer_gets_one_turn_ahead_of_a_busy_one() {
-    let mut node = View::new();
-    let [busy, starved, synced] = [2, 3, 4].map(|peer| node.connect(peer));
-    let clock = node.shared.clock.clone();
-    let start = synced.pacer().session_start(clock.instant());
-    synced.pacer().session_completed(start);
-    node.begin_moving(&busy);
-    sleep(2 * SLOW).await;
-    node.all.reserve_turns(&busy, clock.instant());
-    busy.pacer().turn_ended(clock.instant(), 0);
-
-    sleep(LAN_ROUND_TRIP).await;
-    node.begin_moving(&busy);
-    assert_eq!([2, 3, 4].map(|peer| node.must_wait(peer)), [false, false, true]);
-    sleep(LAN_ROUND_TRIP).await;
-    node.begin_moving(&starved);
-    assert_eq!([2, 3, 4].map(|peer| node.must_wait(peer)), [true, false, true]);
-    starved.pacer().turn_ended(clock.instant(), 0);
-    assert_eq!([2, 3, 4].map(|peer| node.must_wait(peer)), [false, true, true]);
-}
-
 #[tokio::test]
 async fn a_session_does_not_wait_for_one_on_a_much_slower_link() {
     for (ours, theirs, waits) in [(1, 20, true), (1, 21, false), (50, 500, true), (50, 501, false)]
@@ -130,25 +107,10 @@ async fn a_session_does_not_wait_for_one_on_a_much_slower_link() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_session_that_needs_no_turn_uses_up_the_reservation() {
+#[tokio::test]
+async fn at_most_32_sessions_move_records_even_on_a_lan() {
     let mut node = View::new();
-    let [busy, equal] = [2, 3].map(|peer| node.connect(peer));
-    let now = node.shared.clock.instant();
-    equal.pacer().reserve_turn(now);
-    let start = equal.pacer().session_start(now);
-    equal.pacer().session_completed(start);
-    sleep(SLOW).await;
-    node.begin_moving(&busy);
-    assert!(node.must_wait(3));
-}
-
-#[tokio::test(start_paused = true)]
-async fn at_most_32_sessions_move_records_even_on_a_lan_with_a_reserved_turn() {
-    let mut node = View::new();
-    let waiting = node.open(member(2), Duration::from_millis(1));
-    waiting.pacer().reserve_turn(node.shared.clock.instant());
-    sleep(SLOW).await;
+    node.open(member(2), Duration::from_millis(1));
     for peer in 100..132 {
         assert!(!node.must_wait(2));
         let connection = node.connect(peer);

@@ -80,7 +80,11 @@ impl Responder {
             }
             Request::Offer(headers) => return Ok(Step::ApplyHeaders(headers)),
             Request::End { summary } => return Ok(Step::Done(summary)),
-            Request::Open(_) | Request::Sums(..) | Request::Runs(_) | Request::Bulk(_) => {
+            Request::Open(_)
+            | Request::Sums(..)
+            | Request::Runs(_)
+            | Request::Bulk(_)
+            | Request::Yield => {
                 return Err(SessionError::unexpected());
             }
         };

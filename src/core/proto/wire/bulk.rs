@@ -12,7 +12,7 @@ use crate::proto::list::list;
 /// A record, and the index of the list in its message that it was taken from.
 pub type PartRecord = (u32, WireRecord);
 
-/// A message between the requests and responses of a session.
+/// A message between the requests and responses of a session, or within an offer.
 ///
 /// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +31,11 @@ pub enum Bulk {
     },
     /// The next bytes of a value.
     Chunk(Bytes),
+    /// Like [`Bulk::Fetch`], but the answer begins with a [`Bulk::Busy`]. Since protocol 13.
+    TryFetch(#[serde(deserialize_with = "list")] Vec<WantedValue>),
+    /// The keys whose values are left out of the answer, because they are on their way to another
+    /// peer. The list may be empty.
+    Busy(#[serde(deserialize_with = "list")] Vec<Key>),
 }
 
 /// A value that the sender of a [`Bulk::Fetch`] needs.

@@ -186,6 +186,9 @@ pub enum Request {
     WantKeys(#[serde(deserialize_with = "list")] Vec<Key>),
     /// Gets no response.
     Bulk(Bulk),
+    /// Lets the responder fetch its smaller values before the initiator fetches larger ones. It is
+    /// answered by [`Response::Stored`]. Since protocol 13.
+    Yield,
 }
 
 /// A message from the responder. Unless noted, each request gets exactly one, in order.
@@ -298,6 +301,26 @@ pub enum PushAnswer {
     Durable,
     /// At least one record was not accepted. A session will deliver it later.
     NotStored,
+}
+
+/// A message on the stream of an offer, which pushes large values. Since protocol 13.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OfferMessage {
+    /// The first message, from the side that opened the stream.
+    Offer {
+        /// The sender's clock.
+        now: Timestamp,
+        /// The writes, without their values.
+        #[serde(deserialize_with = "list")]
+        headers: Vec<(Key, Header)>,
+        /// The writes that they replaced on their origin.
+        #[serde(deserialize_with = "list")]
+        replaced: Vec<Dot>,
+    },
+    /// The receiver asks for values, or the sender answers.
+    Bulk(Bulk),
+    /// The last message, from the receiver.
+    Answer(PushAnswer),
 }
 
 /// Estimates the encoded size of a record.

@@ -1,0 +1,413 @@
+//! Moves large values between members, in the same way for offers and for sync sessions.
+//!
+//! A node that has received only the header of a record [fetches](fetch) the value from the peer
+//! that sent the header. The value arrives in chunks, so an interrupted transfer can be resumed.
+//!
+//! Several peers often name the same value, or ask for it. A second copy would only compete with the
+//! first for this node's link, so it waits while the first is [in transit](InTransit). By then it is
+//! usually not needed any more. "Large values" in `src/DESIGN.md` says when it stops waiting.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+use super::connection::PeerConnection;
+use super::shared::Shared;
+use super::stream::{StreamError, check_values, send};
+use super::timing::{LAN_ROUND_TRIP, SLOW};
+use crate::lanes::{LANES_PROTOCOL, Lane};
+use crate::peer::Stream;
+use kvs_core::model::{Content, Dot, Header, Key, NodeId, Record};
+use kvs_core::proto::reconcile::{Replica, SessionError};
+use kvs_core::proto::wire::bulk::{Bulk, WantedValue};
+use kvs_core::proto::wire::{self, FRAME_BYTES_MAX, HeaderOnly, WireRecord};
+use kvs_store::{Applied, Exchange, StorageError, Store};
+
+const CHUNK_BYTES: usize = 16 << 10;
+/// The target size of the values that are asked for at once. It matches a stream's window.
+pub(super) const BATCH_BYTES: usize = 2 << 20;
+
+/// The writes whose values are arriving at a node, or those whose values are leaving it.
+#[derive(Default)]
+pub(super) struct InTransit {
+    /// Counts the transfers of each write with each peer.
+    transfers: Mutex<BTreeMap<(Dot, NodeId), usize>>,
+    transfer_ended: Notify,
+    /// Values that have left, and until when their receiver may still be relaying them.
+    relayed_until: Mutex<BTreeMap<Dot, Instant>>,
+}
+
+/// Marks a value as in transit until it is dropped.
+struct TransitGuard {
+    in_transit: Arc<InTransit>,
+    dot: Dot,
+    peer: NodeId,
+}
+
+/// Values that were sent, but may still be in a buffer.
+pub(super) struct Sent {
+    guards: Vec<TransitGuard>,
+    began: Instant,
+}
+
+impl Sent {
+    /// The peer's next message shows that the values have arrived. It gets as long again to relay
+    /// them, or the others would get their copies from this node just before it offers them.
+    pub(super) fn arrived(self, now: Instant) {
+        let Some(TransitGuard { in_transit, .. }) = self.guards.first() else { return };
+        let mut relayed_until = in_transit.relayed_until.lock();
+        relayed_until.retain(|_, until| now < *until);
+        relayed_until.extend(self.guards.iter().map(|guard| (guard.dot, now + (now - self.began))));
+    }
+}
+
+impl InTransit {
+    /// Begins a transfer with `peer`, unless there is one with a peer that it `waits_for`.
+    fn begin(
+        self: &Arc<Self>,
+        dot: Dot,
+        peer: NodeId,
+        waits_for: impl Fn(NodeId) -> bool,
+    ) -> Option<TransitGuard> {
+        let mut transfers = self.transfers.lock();
+        let all_peers = (dot, NodeId::from_u128(0))..=(dot, NodeId::from_u128(u128::MAX));
+        if transfers.range(all_peers).any(|((_, other), _)| waits_for(*other)) {
+            return None;
+        }
+        *transfers.entry((dot, peer)).or_default() += 1;
+        Some(TransitGuard { in_transit: self.clone(), dot, peer })
+    }
+
+    fn is_being_relayed(&self, dot: Dot, now: Instant) -> bool {
+        self.relayed_until.lock().get(&dot).is_some_and(|until| now < *until)
+    }
+}
+
+impl Drop for TransitGuard {
+    fn drop(&mut self) {
+        let Self { in_transit, dot, peer } = self;
+        if let Entry::Occupied(mut transfers) = in_transit.transfers.lock().entry((*dot, *peer)) {
+            *transfers.get_mut() -= 1;
+            if *transfers.get() == 0 {
+                transfers.remove();
+            }
+        }
+        in_transit.transfer_ended.notify_waiters();
+    }
+}
+
+/// The offer or the sync session that needs the values. It has the stream to the peer, and it
+/// merges what arrives by its own rules.
+pub(super) trait Requester {
+    async fn send_bulk(&mut self, bulk: Bulk) -> Result<(), StreamError>;
+    async fn receive_bulk(&mut self) -> Result<Bulk, StreamError>;
+    async fn merge(
+        &mut self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+    ) -> Result<Applied, StreamError>;
+}
+
+/// Returns once the `requester` has merged, for each of the `named` records, either the record itself
+/// or whatever the peer has for its key by now. The peer must be waiting for a message.
+pub(super) async fn fetch(
+    shared: &Shared,
+    connection: &PeerConnection,
+    requester: &mut impl Requester,
+    mut named: Vec<(Key, Header)>,
+) -> Result<(), StreamError> {
+    named.sort_by_cached_key(|(_, header)| {
+        let is_begun = shared.buffers.offset(&value_of(header).0) > 0;
+        (Lane::of(header.content.size()), !is_begun)
+    });
+    let mut progress_at = shared.clock.instant();
+    // Peers of earlier releases cannot refuse.
+    let mut is_patient = connection.link.protocol() >= LANES_PROTOCOL;
+    let (waiting, received) = (named.into(), (progress_at, 0));
+    let mut fetch = Fetch { shared, connection, requester, waiting, received, arrived: None };
+    while !fetch.waiting.is_empty() {
+        let before = fetch.waiting.len();
+        is_patient &= shared.clock.instant() - progress_at < fetch.patience();
+        fetch.run_batch(is_patient).await?;
+        if fetch.waiting.len() < before {
+            progress_at = shared.clock.instant();
+        } else {
+            let pause = connection.round_trip().max(LAN_ROUND_TRIP / 4);
+            let _ = timeout(pause, shared.arriving.transfer_ended.notified()).await;
+        }
+    }
+    Ok(())
+}
+
+/// The state of one call of [`fetch`].
+struct Fetch<'a, R> {
+    shared: &'a Shared,
+    connection: &'a PeerConnection,
+    requester: &'a mut R,
+    waiting: VecDeque<(Key, Header)>,
+    /// When the values of the current batch began to arrive, and the number of chunks since.
+    received: (Instant, u32),
+    arrived: Option<Arrived>,
+}
+
+/// A record of the current batch.
+struct Asked {
+    key: Key,
+    header: Header,
+    guard: TransitGuard,
+}
+
+/// Values that are held for a moment, so that one commit covers many and a cut loses few.
+struct Arrived {
+    records: Vec<WireRecord>,
+    guards: Vec<TransitGuard>,
+    merge_at: Instant,
+}
+
+impl<R: Requester> Fetch<'_, R> {
+    /// How long to let the peer refuse the waiting values. If the peer's own link is the limit, that
+    /// is enough for its first copy to arrive and be relayed.
+    fn patience(&self) -> Duration {
+        let bytes: usize = self.waiting.iter().map(|(_, header)| value_of(header).1).sum();
+        // A link that is full has long round trips, and usually moves several chunks in each.
+        let measured = self.connection.pacer().chunk_time();
+        let own_fetch = measured.unwrap_or(self.connection.round_trip() / 3) * chunks_in(bytes);
+        // On a LAN, a second copy costs less than the wait.
+        if own_fetch < LAN_ROUND_TRIP / 4 { Duration::ZERO } else { SLOW + 3 * own_fetch }
+    }
+
+    /// Fetches the next values. If it `is_patient`, the peer may refuse those that are in transit.
+    async fn run_batch(&mut self, is_patient: bool) -> Result<(), StreamError> {
+        let mut batch = self.take_batch();
+        if !batch.is_empty() {
+            // A value may have come from another peer since it was named.
+            let headers = batch.iter().map(|it| (it.key.clone(), Some(it.header.clone())));
+            let lacking = self.requester.merge(Vec::new(), headers.collect()).await?.lacking;
+            let lacking = BTreeSet::from_iter(lacking);
+            batch.retain(|it| lacking.contains(&it.key));
+        }
+        let wanted = self.wanted(&batch);
+        if is_patient && !batch.is_empty() {
+            self.requester.send_bulk(Bulk::TryFetch(wanted)).await?;
+            let Bulk::Busy(busy) = self.requester.receive_bulk().await? else {
+                return Err(StreamError::unexpected());
+            };
+            let busy = BTreeSet::from_iter(busy);
+            let refused = batch.extract_if(.., |it| busy.contains(&it.key));
+            self.waiting.extend(refused.map(|it| (it.key, it.header)));
+        } else {
+            // Even an empty request tells the peer that the last batch has arrived, and to wait.
+            self.requester.send_bulk(Bulk::Fetch(wanted)).await?;
+        }
+        self.received = (self.shared.clock.instant(), 0);
+        for Asked { key, guard, .. } in batch {
+            match self.requester.receive_bulk().await? {
+                Bulk::Value { header: Some(header), offset } => {
+                    self.receive_value(key, header, offset, guard).await?;
+                }
+                Bulk::Value { header: None, .. } => {
+                    self.requester.merge(Vec::new(), vec![(key, None)]).await?;
+                }
+                _ => return Err(StreamError::unexpected()),
+            }
+        }
+        self.merge_arrived().await
+    }
+
+    /// Takes the next values that are not arriving already.
+    fn take_batch(&mut self) -> Vec<Asked> {
+        let Self { shared, connection, .. } = *self;
+        let peer = connection.peer().id;
+        let waits_for =
+            |id| shared.connections().get(id).is_some_and(|it| connection.waits_for(it));
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for _ in 0..self.waiting.len() {
+            let Some((key, header)) = self.waiting.pop_front_if(|_| bytes < BATCH_BYTES) else {
+                break;
+            };
+            if let Some(guard) = shared.arriving.begin(header.dot, peer, waits_for) {
+                bytes += wire::record_bytes(key.as_bytes().len(), value_of(&header).1 as u64);
+                batch.push(Asked { key, header, guard });
+            } else {
+                self.waiting.push_back((key, header));
+            }
+        }
+        batch
+    }
+
+    fn wanted(&self, batch: &[Asked]) -> Vec<WantedValue> {
+        let mut hashes = BTreeSet::new();
+        let wanted = batch.iter().map(|Asked { key, header, .. }| {
+            let hash = value_of(header).0;
+            // Several keys may have the same value, but only one can resume it.
+            let offset = if hashes.insert(hash) { self.shared.buffers.offset(&hash) } else { 0 };
+            WantedValue { key: key.clone(), hash, offset: offset as u64 }
+        });
+        wanted.collect()
+    }
+
+    async fn receive_value(
+        &mut self,
+        key: Key,
+        header: Header,
+        offset: u64,
+        guard: TransitGuard,
+    ) -> Result<(), StreamError> {
+        let Shared { buffers, clock, limits, .. } = self.shared;
+        let (hash, size) = value_of(&header);
+        let offset = usize::try_from(offset).unwrap_or(usize::MAX);
+        // The size is the peer's claim, and `resume` allocates all of it.
+        if header.content.size() > FRAME_BYTES_MAX as u64 || offset > size {
+            return Err(StreamError::unexpected());
+        }
+        let began = clock.instant();
+        let mut value = buffers.resume(hash, size, offset, began).ok_or_else(StreamError::busy)?;
+        while value.len() < size {
+            match self.requester.receive_bulk().await? {
+                Bulk::Chunk(chunk) if chunk.len() == CHUNK_BYTES.min(size - value.len()) => {
+                    value.append(&chunk);
+                }
+                _ => return Err(StreamError::unexpected()),
+            }
+            self.measure_speed();
+            self.merge_if_due().await?;
+        }
+        let merge_at = began + SLOW / 2;
+        let arrived = Arrived { records: Vec::new(), guards: Vec::new(), merge_at };
+        let arrived = self.arrived.get_or_insert(arrived);
+        arrived.guards.push(guard);
+        arrived.records.push(WireRecord { key, header, body: value.finish() });
+        let bytes: usize = arrived.records.iter().map(WireRecord::size).sum();
+        // A value that was resumed may have taken many contacts, and this one may end at any moment.
+        if offset > 0 || bytes >= limits.records_bytes_max {
+            arrived.merge_at = began;
+        }
+        self.merge_if_due().await
+    }
+
+    fn measure_speed(&mut self) {
+        let (began, chunks) = &mut self.received;
+        *chunks += 1;
+        // A few chunks may all have been in a buffer.
+        if *chunks >= 4 {
+            let chunk_time = (self.shared.clock.instant() - *began) / *chunks;
+            self.connection.pacer().chunks_received(chunk_time);
+        }
+    }
+
+    async fn merge_if_due(&mut self) -> Result<(), StreamError> {
+        let now = self.shared.clock.instant();
+        let is_due = self.arrived.as_ref().is_some_and(|arrived| now >= arrived.merge_at);
+        if is_due { self.merge_arrived().await } else { Ok(()) }
+    }
+
+    async fn merge_arrived(&mut self) -> Result<(), StreamError> {
+        if let Some(Arrived { records, guards, .. }) = self.arrived.take() {
+            let records = check_values(&self.shared.store, records).await?;
+            self.requester.merge(records, Vec::new()).await?;
+            drop(guards);
+        }
+        Ok(())
+    }
+}
+
+/// Answers a [`Bulk::Fetch`] or a [`Bulk::TryFetch`], and `wrap`s each answer in the stream's kind of
+/// message. Call [`Sent::arrived`] on the peer's next message.
+pub(super) async fn serve_fetch<M: Serialize>(
+    shared: &Shared,
+    connection: &PeerConnection,
+    stream: &mut Stream,
+    request: Bulk,
+    wrap: fn(Bulk) -> M,
+    exchange: Option<&Exchange>,
+) -> Result<Sent, StreamError> {
+    let may_refuse = matches!(request, Bulk::TryFetch(_));
+    let (Bulk::Fetch(wanted) | Bulk::TryFetch(wanted)) = request else {
+        return Err(StreamError::unexpected());
+    };
+    let (leaving, began) = (shared.leaving.clone(), shared.clock.instant());
+    let peer = connection.peer().id;
+    let begin = move |dot| {
+        let is_refused = may_refuse && leaving.is_being_relayed(dot, began);
+        if is_refused { None } else { leaving.begin(dot, peer, |_| may_refuse) }
+    };
+    let Sending { wanted, mut guards, busy } = shared
+        .store
+        .blocking(|store| begin_sending(store, wanted, begin))
+        .await
+        .map_err(SessionError::Store)?;
+    if connection.link.protocol() < LANES_PROTOCOL {
+        // Such a peer relays nothing, so it is not worth waiting for.
+        guards.clear();
+    }
+    if may_refuse {
+        send(stream, &wrap(Bulk::Busy(busy))).await?;
+    }
+    for WantedValue { key, hash, offset } in wanted {
+        let record = shared.store.blocking(move |store| store.sessions().record(&key));
+        let record = record.await.map_err(SessionError::Store)?;
+        exchange.map(Exchange::check).transpose()?;
+        let Some(Record { header, body }) = record else {
+            send(stream, &wrap(Bulk::Value { header: None, offset: 0 })).await?;
+            continue;
+        };
+        // The value may have been replaced since its header was sent.
+        let (current, size) = value_of(&header);
+        let offset = if current == hash && offset <= size as u64 { offset } else { 0 };
+        let value = shared.buffers.hold(current, body).ok_or_else(StreamError::busy)?;
+        send(stream, &wrap(Bulk::Value { header: Some(header), offset })).await?;
+        let rest = value.bytes.slice(usize::try_from(offset).unwrap_or_default()..);
+        for chunk in rest.chunks(CHUNK_BYTES) {
+            send(stream, &wrap(Bulk::Chunk(rest.slice_ref(chunk)))).await?;
+        }
+    }
+    Ok(Sent { guards, began })
+}
+
+/// A request, divided into the values that are sent and the keys that are refused.
+#[derive(Default)]
+struct Sending {
+    wanted: Vec<WantedValue>,
+    guards: Vec<TransitGuard>,
+    busy: Vec<Key>,
+}
+
+fn begin_sending(
+    store: &Store,
+    wanted: Vec<WantedValue>,
+    begin: impl Fn(Dot) -> Option<TransitGuard>,
+) -> Result<Sending, StorageError> {
+    let mut sending = Sending::default();
+    for value in wanted {
+        if let Some(header) = store.sessions().header_only(&value.key, 0)? {
+            let Some(guard) = begin(header.dot) else {
+                sending.busy.push(value.key);
+                continue;
+            };
+            sending.guards.push(guard);
+        }
+        sending.wanted.push(value);
+    }
+    Ok(sending)
+}
+
+fn chunks_in(bytes: usize) -> u32 {
+    u32::try_from(bytes / CHUNK_BYTES).unwrap_or(u32::MAX)
+}
+
+/// Returns the hash and size of a record's value. Both are zero for a tombstone. A peer can claim any
+/// size, so it is capped at that of the largest value.
+fn value_of(header: &Header) -> ([u8; 32], usize) {
+    match header.content {
+        Content::Value { hash, size, .. } => {
+            (hash, usize::try_from(size).unwrap_or(usize::MAX).min(FRAME_BYTES_MAX))
+        }
+        Content::Tombstone => ([0; 32], 0),
+    }
+}
