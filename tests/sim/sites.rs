@@ -8,6 +8,7 @@
 
 mod ageing;
 mod audit;
+mod backlogs;
 mod client;
 mod decade;
 mod faults;

@@ -25,7 +25,7 @@ pub(super) fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<
     })
 }
 
-/// The one value that is arriving from a node. It outlasts the connection.
+/// The one value that is arriving from a node in one lane. It outlasts the connection.
 #[derive(Default)]
 pub(super) struct IncomingValue {
     hash: [u8; 32],

@@ -26,6 +26,10 @@ impl KeyQueue {
         is_new
     }
 
+    pub(super) fn is_waiting(&self, key: &Key) -> bool {
+        self.is_waiting.contains(key)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.under_way.is_empty()
     }

@@ -235,7 +235,7 @@ pub enum CloseReason {
 pub enum HubMessage {
     /// The last message. This stays the first variant, for other releases.
     Close(CloseReason),
-    /// The first message, unless the site is refused.
+    /// Begins the connection, unless the site is refused.
     Welcome(Welcome),
     /// New writes. The site answers with [`SiteMessage::Ack`].
     Records(#[serde(deserialize_with = "list")] Vec<Offer>),
@@ -252,6 +252,9 @@ pub enum HubMessage {
     /// See [`SiteRecord::loss_accepted_at`](crate::model::SiteRecord::loss_accepted_at). Needs
     /// [`HEALTH_PROTOCOL`].
     AcceptLoss,
+    /// Precedes the welcome if the hub has a part of a value of up to 64 KiB. Since protocol 13, in
+    /// which [`Welcome::progress`] is only for larger values.
+    MediumProgress(Progress),
 }
 
 /// A message from the site on the first stream, after its hello.

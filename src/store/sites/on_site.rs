@@ -29,8 +29,8 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// What is left to do after a site has applied its hub's decisions.
 #[derive(Debug, Default)]
 pub struct FollowResult {
-    /// The keys whose values have to be fetched.
-    pub lacking: Vec<Key>,
+    /// The keys whose values have to be fetched, and the sizes of those values.
+    pub lacking: Vec<(Key, u64)>,
     /// The keys where the site's own record is newer than the hub's.
     pub newer: Vec<Key>,
     /// One such key that the site may no longer write.
@@ -362,7 +362,7 @@ fn follow(
     }
     if let Some((header, body)) = held {
         let Some(value) = batch.value_for(&key, current.as_deref(), &header, body)? else {
-            followed.lacking.push(key);
+            followed.lacking.push((key, header.content.size()));
             return Ok(());
         };
         batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Peer);

@@ -14,6 +14,7 @@ use super::push_queue::PushQueue;
 use super::site_table::SiteConnection;
 use super::status_record::NEWER_TERMS;
 use super::{Forwarded, Hub, requests};
+use crate::lanes::LANES_PROTOCOL;
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
 use crate::site::{LinkError, clocks_parted, receive, send, stopping};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
@@ -31,7 +32,7 @@ const CLOSE_WAIT: Duration = Duration::from_secs(3);
 /// The shortest time between two requests that one site forwards.
 const FORWARD_PAUSE: Duration = Duration::from_millis(1);
 /// The streams of requests that a site needs.
-const STREAMS_MAX: usize = 6;
+const STREAMS_MAX: usize = 8;
 
 type SiteLink = Arc<dyn Link<SitePeer>>;
 
@@ -122,10 +123,14 @@ async fn serve(
             changed_at,
         },
         seen: connection.seen(hub),
-        progress: hub.site_table().of(site).incoming.progress(),
+        progress: hub.site_table().of(site).incoming.large.progress(),
     };
+    let medium_progress = hub.site_table().of(site).incoming.medium.progress();
     push_queue.announce(hub.is_cut_off(), &store.system_set().current());
     let tell = async {
+        if medium_progress.offset > 0 && connection.protocol >= LANES_PROTOCOL {
+            send(stream, &HubMessage::MediumProgress(medium_progress)).await?;
+        }
         send(stream, &HubMessage::Welcome(welcome)).await?;
         if site.loss_accepted_at.is_some() && connection.protocol >= HEALTH_PROTOCOL {
             send(stream, &HubMessage::AcceptLoss).await?;

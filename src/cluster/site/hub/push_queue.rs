@@ -12,9 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
+use crate::pacing::LatestWrites;
 use crate::peer::Stream;
 use crate::site::queue::KeyQueue;
-use crate::site::{LinkError, PUSH_WAIT, receive, send};
+use crate::site::{LinkError, PUSH_WAIT, pushed_bytes, receive, send};
 use kvs_core::model::{HubAddress, Key};
 use kvs_core::proto::element::ShortId;
 use kvs_core::proto::site::{HubMessage, Offer, PART_BYTES, SiteMessage};
@@ -67,6 +68,22 @@ struct Queued {
     /// When the queue was last empty, and how much has been added since.
     since: Option<Instant>,
     bytes: usize,
+    /// The keys that stay in the queue when a backlog is dropped.
+    latest: LatestWrites<Key>,
+}
+
+impl Queued {
+    /// `size` estimates what the push takes on the link.
+    fn push(&mut self, key: &Key, is_touch: bool, size: usize) {
+        if self.keys.push(key.clone()) {
+            self.bytes += wire::record_bytes(key.as_bytes().len(), 0);
+            self.only_touched.insert(key.clone());
+        }
+        if !is_touch {
+            self.only_touched.remove(key);
+        }
+        self.latest.push(key.clone(), size);
+    }
 }
 
 impl State {
@@ -83,29 +100,27 @@ impl State {
         self.is_in_flight || !self.queued.keys.is_idle()
     }
 
-    /// Leaves a backlog to a session, which is not limited to one frame for each round trip.
+    /// Leaves a backlog to a session, which is not limited to one frame for each round trip. The
+    /// latest small writes stay, or they would wait for the whole backlog.
     fn drop_backlog(&mut self, now: Instant) {
         let Self { queued, is_session_due, .. } = self;
         let is_late = queued.since.is_some_and(|since| now - since > PUSH_WAIT);
         if queued.keys.is_idle() || is_late || queued.bytes > QUEUED_BYTES_MAX {
             *is_session_due |= !queued.keys.is_idle();
-            *queued = Queued { since: Some(now), ..Queued::default() };
+            let Queued { keys, only_touched, latest, .. } =
+                std::mem::replace(queued, Queued { since: Some(now), ..Queued::default() });
+            for (key, size) in latest.into_iter().filter(|(key, _)| keys.is_waiting(key)) {
+                queued.push(&key, only_touched.contains(&key), size);
+            }
         }
     }
 }
 
 impl PushQueue {
-    pub(super) fn push(&self, FeedEntry { key, is_touch, .. }: &FeedEntry, now: Instant) {
+    pub(super) fn push(&self, entry: &FeedEntry, now: Instant) {
         let mut state = self.state.lock();
         state.drop_backlog(now);
-        let queued = &mut state.queued;
-        if queued.keys.push(key.clone()) {
-            queued.bytes += wire::record_bytes(key.as_bytes().len(), 0);
-            queued.only_touched.insert(key.clone());
-        }
-        if !is_touch {
-            queued.only_touched.remove(key);
-        }
+        state.queued.push(&entry.key, entry.is_touch, pushed_bytes(entry));
         self.changed.notify_one();
     }
 

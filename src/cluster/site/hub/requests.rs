@@ -9,6 +9,7 @@ use tokio::time::sleep;
 
 use super::Hub;
 use super::site_table::SiteConnection;
+use crate::lanes::{Lane, MEDIUM_BYTES_MAX};
 use crate::peer::Stream;
 use crate::site::chunks::{self, IncomingValue};
 use crate::site::{AT_CAP, LinkError, OUT_OF_SCOPE, receive, send};
@@ -43,8 +44,8 @@ struct Responder<'a> {
     hub: &'a Hub,
     connection: &'a SiteConnection,
     stream: Stream,
-    /// Whether the previous request was a chunk.
-    has_chunks: bool,
+    /// The lane of the previous request, if that was a chunk.
+    chunk_lane: Option<Lane>,
 }
 
 pub(super) async fn serve(
@@ -52,7 +53,7 @@ pub(super) async fn serve(
     connection: &SiteConnection,
     stream: Stream,
 ) -> Result<Infallible, LinkError> {
-    let mut responder = Responder { hub, connection, stream, has_chunks: false };
+    let mut responder = Responder { hub, connection, stream, chunk_lane: None };
     loop {
         let request = receive(&mut responder.stream).await?;
         rest(&mut *connection.busy.lock().await, REQUEST_COST).await;
@@ -136,8 +137,9 @@ impl Responder<'_> {
         if chunk.size > VALUE_BYTES_MAX {
             return Err(LinkError::malformed("the value is too large"));
         }
-        self.has_chunks = true;
-        while !self.try_append(chunk) {
+        let lane = Lane::in_protocol(self.connection.protocol, chunk.size as u64);
+        self.chunk_lane = Some(lane);
+        while !self.try_append(lane, chunk) {
             if !self.hub.site_table().make_room() {
                 sleep(BUDGET_POLL).await;
             }
@@ -146,11 +148,11 @@ impl Responder<'_> {
     }
 
     /// Returns `false` if the chunk begins a value for which there is no memory.
-    fn try_append(&self, chunk: &Chunk) -> bool {
+    fn try_append(&self, lane: Lane, chunk: &Chunk) -> bool {
         let mut site_table = self.hub.site_table();
         let entry = site_table.of(&self.connection.site);
-        if chunk.after.offset == 0 {
-            entry.incoming = IncomingValue::default();
+        if chunk.after.offset == 0 && lane == Lane::Large {
+            entry.incoming.large = IncomingValue::default();
             entry.incoming_permit = None;
             if chunk.size > UNBUDGETED_BYTES_MAX {
                 entry.incoming_permit =
@@ -160,7 +162,7 @@ impl Responder<'_> {
                 }
             }
         }
-        entry.incoming.append(chunk);
+        entry.incoming[lane].append(chunk);
         true
     }
 
@@ -168,10 +170,11 @@ impl Responder<'_> {
         let hub = self.hub;
         let connection @ SiteConnection { site, share, link, .. } = self.connection;
         let mut permit = None;
-        if let (true, Some(offer)) = (std::mem::take(&mut self.has_chunks), offers.first_mut()) {
+        if let (Some(lane), Some(offer)) = (self.chunk_lane.take(), offers.first_mut()) {
             let mut site_table = hub.site_table();
-            offer.body = std::mem::take(&mut site_table.of(site).incoming).finish(&offer.header);
-            permit = site_table.of(site).incoming_permit.take();
+            let entry = site_table.of(site);
+            offer.body = std::mem::take(&mut entry.incoming[lane]).finish(&offer.header);
+            permit = entry.incoming_permit.take_if(|_| lane == Lane::Large);
         }
         let check = || offers.iter().all(Offer::is_intact).then_some(offers);
         // Hashing a large value would block the runtime.
@@ -256,21 +259,26 @@ impl Responder<'_> {
         if !connection.share.holds(&key) {
             return Err(LinkError::malformed("a key is outside the scope"));
         }
-        let _fetching = connection.fetching.lock().await;
+        let mut large_lane = None;
         let is_caught_up = connection.has_caught_up(hub);
         loop {
             let range = only(key.as_bytes());
             let holding = holding.clone();
+            let bytes_max = if large_lane.is_some() { usize::MAX } else { MEDIUM_BYTES_MAX };
             let read = self.in_turn(move |store, share| {
                 store.hub().differences(
                     share,
                     is_caught_up,
                     (&range, holding.as_slice()),
-                    usize::MAX,
+                    bytes_max,
                 )
             });
             let (mut found, _) = read.await?;
             let held = found.first_mut().and_then(|it| it.held.as_mut());
+            if large_lane.is_none() && held.as_ref().is_some_and(|(_, body)| body.is_none()) {
+                large_lane = Some(connection.fetching.lock().await);
+                continue;
+            }
             let value =
                 held.and_then(|(header, body)| Some((chunks::hash_of(header), body.take()?)));
             // A thousand sites may fetch one value at once, so they share a copy.

@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use super::push_queue::PushQueue;
 use super::status_record::Status;
 use super::{Hub, TICK};
+use crate::lanes::PerLane;
 use crate::pacing::Silence;
 use crate::peer::{Link, SitePeer};
 use crate::site::chunks::IncomingValue;
@@ -39,7 +40,7 @@ pub(super) struct SiteConnection {
     pub silence: Mutex<Silence>,
     /// Held during each request's work. It adds up the time for which the site has yet to rest.
     pub busy: tokio::sync::Mutex<Duration>,
-    /// Held while a large value is sent, so that a site ties up the memory of only one.
+    /// Held while a value of the large lane is sent, so that a site ties up the memory of only one.
     pub fetching: tokio::sync::Mutex<()>,
     pub ended: CancellationToken,
     pub ending: Mutex<Option<LinkError>>,
@@ -98,7 +99,8 @@ pub(super) struct SiteEntry {
     /// The last process that another one has pushed out.
     pub displaced: Option<u64>,
     /// Each site has its own, so that none can resume or spoil another's value.
-    pub incoming: IncomingValue,
+    pub incoming: PerLane<IncomingValue>,
+    /// The memory for the value in the large lane.
     pub incoming_permit: Option<OwnedSemaphorePermit>,
     /// `None` until it has been read.
     pub status: Option<Status>,
@@ -175,8 +177,10 @@ impl SiteTable {
             .all
             .values_mut()
             .filter(|it| it.connection.is_none() && it.incoming_permit.is_some());
-        let Some(entry) = away.min_by_key(|it| it.incoming.progress().offset) else { return false };
-        entry.incoming = IncomingValue::default();
+        let Some(entry) = away.min_by_key(|it| it.incoming.large.progress().offset) else {
+            return false;
+        };
+        entry.incoming.large = IncomingValue::default();
         entry.incoming_permit = None;
         true
     }

@@ -14,6 +14,7 @@ use tokio_util::task::TaskTracker;
 
 use super::Site;
 use super::pacer::{Liveness, Pacer, Setback, TICK};
+use crate::lanes::{LANES_PROTOCOL, Lane, PerLane};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
 use crate::site::chunks::IncomingValue;
 use crate::site::queue::KeyQueue;
@@ -21,7 +22,7 @@ use crate::site::{HANDOVER_WAIT, LinkError, clocks_parted, receive, send, stoppi
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
-use kvs_core::proto::site::{CloseReason, Difference, HubResponse, SiteRequest, Welcome};
+use kvs_core::proto::site::{CloseReason, Difference, HubResponse, Progress, SiteRequest, Welcome};
 use kvs_store::ClockReading;
 
 /// How long after a hub has announced its stop a request may wait for the next hub.
@@ -33,6 +34,8 @@ pub(super) struct Connection {
     pub site: Site,
     pub link: HubLink,
     pub welcome: Welcome,
+    /// What the hub had of the site's values when the connection began.
+    pub uploaded: PerLane<Progress>,
     pub share: Arc<Share>,
     pub hub_clock: Mutex<ClockReading>,
     pub heartbeat_due: Notify,
@@ -50,8 +53,14 @@ pub(super) struct Downloads {
     /// The ranges that are left to compare: the start, the end, and whether it is known to differ.
     pub ranges: BTreeMap<Bytes, (Bytes, bool)>,
     /// The keys whose values have to be fetched.
-    pub lacking: KeyQueue,
-    pub incoming: IncomingValue,
+    pub lacking: PerLane<KeyQueue>,
+    pub incoming: PerLane<IncomingValue>,
+}
+
+impl Downloads {
+    pub(super) fn is_idle(&self) -> bool {
+        Lane::ALL.into_iter().all(|lane| self.lacking[lane].is_idle())
+    }
 }
 
 #[derive(Default)]
@@ -59,7 +68,7 @@ pub(super) struct Work {
     pub downloads: Downloads,
     /// The keys whose records the hub may lack, and those whose large values it does lack.
     pub to_push: KeyQueue,
-    pub to_upload: KeyQueue,
+    pub to_upload: PerLane<KeyQueue>,
     /// The writes that the hub has acknowledged since the session began.
     pub pushed: CausalContext,
     /// The site's dots that the hub is known to have seen. It may never have had their records.
@@ -89,13 +98,20 @@ impl Connection {
         site: Site,
         link: HubLink,
         welcome: Welcome,
+        uploaded: PerLane<Progress>,
         mut downloads: Downloads,
     ) -> Self {
         let scope = welcome.terms.scope.clone();
         if downloads.scope != scope {
             downloads = Downloads { scope: scope.clone(), ..Downloads::default() };
         }
-        downloads.lacking.rewind();
+        for lane in Lane::ALL {
+            downloads.lacking[lane].rewind();
+        }
+        if welcome.protocol < LANES_PROTOCOL {
+            // This hub would refuse a stream for the medium lane. The next comparison finds its keys.
+            downloads.lacking.medium = KeyQueue::default();
+        }
         let pacer = Pacer::new(site.settings());
         Self {
             share: Arc::new(Share::new(site.0.node.join.id, scope)),
@@ -103,6 +119,7 @@ impl Connection {
             site,
             link,
             welcome,
+            uploaded,
             heartbeat_due: Notify::new(),
             ended: CancellationToken::new(),
             forwards: TaskTracker::new(),
@@ -176,6 +193,11 @@ impl Connection {
         self.link.close(Closed::Lost);
     }
 
+    /// Returns the lane for a value of this size.
+    pub(super) fn lane(&self, size: u64) -> Lane {
+        Lane::in_protocol(self.welcome.protocol, size)
+    }
+
     fn hub_time(&self) -> Timestamp {
         let (shown, at) = *self.hub_clock.lock();
         shown.plus(self.site.clock().instant() - at)
@@ -206,7 +228,7 @@ impl Connection {
     pub(super) fn is_up_to_date(&self) -> bool {
         let work = self.work();
         work.pacer.is_up_to_date()
-            && work.downloads.lacking.is_idle()
+            && work.downloads.is_idle()
             && self.site.store().site().unsent() == 0
     }
 
@@ -264,7 +286,9 @@ impl Connection {
         self.change(|work| {
             work.traffic.records_received += count;
             work.owes_session |= !compared && !followed.lacking.is_empty();
-            work.downloads.lacking.extend(followed.lacking);
+            for (key, size) in followed.lacking {
+                work.downloads.lacking[self.lane(size)].push(key);
+            }
             if followed.is_full {
                 work.pacer.set_back(Setback::DiskFull);
             }

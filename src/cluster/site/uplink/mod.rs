@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::try_join5;
+use futures_util::future::{try_join_all, try_join5};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{HANDOVER_POLL, LinkError, send};
+use crate::lanes::Lane;
 use crate::peer::{HubDialer, Stream, StreamKind};
 use connection::{Connection, Downloads};
 use kvs_core::model::member::SyncResult;
@@ -38,7 +39,8 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::Store;
-use search::Search;
+use push::Backlog;
+use search::{Greeting, Search};
 
 /// The bounds on the pause between the sessions that one `Kvs-Seen` asks for.
 const SEEN_PAUSE_MIN: Duration = Duration::from_millis(20);
@@ -277,8 +279,10 @@ impl Site {
         let mut found = None;
         let mut downloads = Downloads::default();
         loop {
-            let (link, (mut message, welcome, hello_at)) = search.welcomed(found.take()).await;
-            let connection = Arc::new(Connection::new(self.clone(), link, welcome, downloads));
+            let (link, greeting) = search.welcomed(found.take()).await;
+            let Greeting { stream: mut message, welcome, uploaded, hello_at } = greeting;
+            let connection =
+                Arc::new(Connection::new(self.clone(), link, welcome, uploaded, downloads));
             let closing = Closing(&connection);
             let leave = async {
                 let better = search.better(&connection).await;
@@ -356,10 +360,10 @@ async fn sync_over(
     let feed = connection.site.store().feed().read_from_now();
     let requests = Box::pin(try_join5(
         push::run_push(connection, feed),
-        push::run_backlog(connection, push::Size::Small),
-        push::run_backlog(connection, push::Size::Large),
+        push::run_backlog(connection, Backlog::Records),
+        try_join_all(Lane::ALL.map(|lane| push::run_backlog(connection, Backlog::Values(lane)))),
         session::run_anti_entropy(connection),
-        receive::run_pull(connection),
+        try_join_all(Lane::ALL.map(|lane| receive::run_pull(connection, lane))),
     ));
     let mut listening = Box::pin(receive::listen(connection, message));
     let error = tokio::select! {

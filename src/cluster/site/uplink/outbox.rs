@@ -7,11 +7,12 @@
 use super::connection::Connection;
 use super::pacer::Setback;
 use super::session::Session;
+use crate::lanes::Lane;
 use crate::site::{LinkError, chunks};
 use kvs_core::model::site::{ALL_KEYS, only};
 use kvs_core::model::{Dot, Key};
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
-use kvs_core::proto::site::{Difference, HubResponse, Removal, SiteRequest};
+use kvs_core::proto::site::{Difference, HubResponse, Offer, Removal, SiteRequest};
 use kvs_store::{OutboxBatch, StorageError, Store};
 
 impl Session<'_> {
@@ -39,26 +40,31 @@ impl Session<'_> {
 
     async fn queue(&mut self, dot: Dot, key: Key) -> Result<(), StorageError> {
         let share = &self.connection.share;
-        let is_begun = self.is_upload_begun(&key).await?;
+        let begun_in = self.lane_of_begun_upload(&key).await?;
         self.connection.change(|work| {
             if share.owns(dot.actor) && share.may_write(&key) {
-                if is_begun { &mut work.to_upload } else { &mut work.to_push }.push(key);
+                begun_in.map_or(&mut work.to_push, |lane| &mut work.to_upload[lane]).push(key);
             } else if share.holds(&key) && (work.seen.contains(dot) || work.pacer.was_complete()) {
                 // The hub would refuse it, but seems to have it already.
-                work.downloads.lacking.push(key);
+                work.downloads.lacking.large.push(key);
             }
         });
         Ok(())
     }
 
-    /// Whether the hub has a part of this value, which sending another one first would discard.
-    async fn is_upload_begun(&mut self, key: &Key) -> Result<bool, StorageError> {
-        let begun = self.connection.welcome.progress;
-        if begun.offset == 0 || !self.is_first {
-            return Ok(false);
+    /// Returns the lane in which the hub has a part of this value, if it has one. Sending another
+    /// value in that lane first would discard the part.
+    async fn lane_of_begun_upload(&mut self, key: &Key) -> Result<Option<Lane>, StorageError> {
+        let Connection { site, uploaded, .. } = self.connection;
+        if !self.is_first || Lane::ALL.into_iter().all(|lane| uploaded[lane].offset == 0) {
+            return Ok(None);
         }
-        let offer = self.connection.site.store().shared_ranges().offer(key.clone(), 0).await?;
-        Ok(offer.is_some_and(|offer| chunks::hash_of(&offer.header) == begun.hash))
+        let offer = site.store().shared_ranges().offer(key.clone(), 0).await?;
+        Ok(offer.and_then(|Offer { header, .. }| {
+            let lane = self.connection.lane(header.content.size());
+            let begun = uploaded[lane];
+            (begun.offset > 0 && begun.hash == chunks::hash_of(&header)).then_some(lane)
+        }))
     }
 
     /// Asks the hub to count these dots as seen, and learns which it has accepted.

@@ -1,16 +1,19 @@
-//! Sends the site's own records: new writes, the backlog and large values, each on its own stream.
+//! Sends the site's own records: new writes, the backlog and each lane of large values on a stream
+//! of their own.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 
 use super::connection::{Connection, Requests, Work};
 use super::pacer::Setback;
+use crate::lanes::Lane;
+use crate::pacing::LatestWrites;
 use crate::peer::printable;
 use crate::site::queue::KeyQueue;
-use crate::site::{LinkError, PUSH_WAIT, chunks};
+use crate::site::{LinkError, PUSH_WAIT, chunks, pushed_bytes};
 use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::context::{CausalContext, Run};
-use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, PushResult, SiteRequest};
+use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, Progress, PushResult, SiteRequest};
 use kvs_core::proto::wire::record_bytes;
 use kvs_store::StorageError;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
@@ -20,31 +23,41 @@ const WINDOW_BYTES: usize = 512 << 10;
 /// The first frame of a backlog is this small, so that it gets through the briefest contact.
 const FIRST_FRAME_BYTES: usize = 2 << 10;
 
-/// Which of the two queues a stream works off.
+/// The queue that a stream works off.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Size {
-    Small,
-    Large,
+pub(super) enum Backlog {
+    /// Records, of which large values send only their header.
+    Records,
+    /// The large values that the hub has turned out to lack.
+    Values(Lane),
 }
 
-impl Size {
+impl Backlog {
     fn queue(self, work: &mut Work) -> &mut KeyQueue {
-        if self == Self::Small { &mut work.to_push } else { &mut work.to_upload }
+        match self {
+            Self::Records => &mut work.to_push,
+            Self::Values(lane) => &mut work.to_upload[lane],
+        }
     }
 
     fn is_ready(self, work: &Work) -> bool {
-        if self == Self::Small { work.to_push.is_ready() } else { work.to_upload.is_ready() }
+        match self {
+            Self::Records => work.to_push.is_ready(),
+            Self::Values(lane) => work.to_upload[lane].is_ready(),
+        }
     }
 }
 
-/// Pushes each new write. Those that the link cannot keep up with join the backlog.
+/// Pushes each new write. Those that the link cannot keep up with join the backlog, but the latest
+/// small ones among them are pushed too.
 pub(super) async fn run_push(
     connection: &Connection,
     mut feed: FeedReader,
 ) -> Result<Infallible, LinkError> {
+    let Connection { site, share, .. } = connection;
     let mut pusher = Pusher::new(connection, None);
     loop {
-        let has_room = connection.site.settings().push && pusher.in_flight_bytes < PART_BYTES;
+        let has_room = site.settings().push && pusher.in_flight_bytes < PART_BYTES;
         let first = tokio::select! {
             biased;
             response = pusher.requests.receive() => {
@@ -57,36 +70,48 @@ pub(super) async fn run_push(
             connection.change(|work| work.pacer.request_session());
             continue;
         };
-        let mut offers = Vec::new();
+        let mut chosen = Vec::new();
         let mut bytes = 0;
+        let mut latest = LatestWrites::default();
         let mut first = Some(first);
-        while let Some(entry) = first.take().or_else(|| feed.try_next()) {
-            let Some(offer) = pushed(connection, &entry).await? else { continue };
-            bytes += offer.size();
-            offers.push(offer);
-            if bytes >= PART_BYTES / 2 {
-                break;
+        while bytes < PART_BYTES / 2
+            && let Some(entry) = first.take().or_else(|| feed.try_next())
+        {
+            if entry.cause != Cause::Client {
+                continue;
             }
+            let size = pushed_bytes(&entry);
+            let is_late = site.clock().now().since(entry.header.version.timestamp) > PUSH_WAIT;
+            if !share.may_write(&entry.key) {
+                add_to_backlog(connection, &entry.key);
+            } else if is_late {
+                add_to_backlog(connection, &entry.key);
+                latest.push(entry, size);
+            } else {
+                bytes += size;
+                chosen.push(entry);
+            }
+        }
+        let mut offers = Vec::new();
+        for entry in latest.into_iter().map(|(entry, _)| entry).chain(chosen) {
+            offers.extend(pushed(connection, &entry).await?);
         }
         pusher.send(offers).await?;
     }
 }
 
-/// Returns what to push for a change, if anything.
+/// The backlog skips the writes that are replaced meanwhile, and a session accounts for them.
+fn add_to_backlog(connection: &Connection, key: &Key) {
+    connection.change(|work| {
+        work.to_push.push(key.clone());
+        work.pacer.request_session();
+    });
+}
+
+/// Returns what to push for a write, if anything.
 async fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, StorageError> {
-    let FeedEntry { key, header, body, is_touch, cause, .. } = entry;
+    let FeedEntry { key, header, body, is_touch, .. } = entry;
     let Connection { site, share, .. } = connection;
-    if *cause != Cause::Client {
-        return Ok(None);
-    }
-    if site.clock().now().since(header.version.timestamp) > PUSH_WAIT || !share.may_write(key) {
-        // The backlog skips the writes that are replaced meanwhile, and a session accounts for them.
-        connection.change(|work| {
-            work.to_push.push(key.clone());
-            work.pacer.request_session();
-        });
-        return Ok(None);
-    }
     let body = body.clone().filter(|body| !is_touch && body.len() <= PART_BYTES);
     if *is_touch || body.is_some() {
         return Ok(Some(Offer { key: key.clone(), header: header.clone(), body }));
@@ -98,10 +123,10 @@ async fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Off
 /// Sends the current records of the keys in a queue.
 pub(super) async fn run_backlog(
     connection: &Connection,
-    size: Size,
+    backlog: Backlog,
 ) -> Result<Infallible, LinkError> {
-    let mut pusher = Pusher::new(connection, Some(size));
-    let mut progress = connection.welcome.progress;
+    let mut pusher = Pusher::new(connection, Some(backlog));
+    let mut is_first = true;
     let mut frame_bytes = FIRST_FRAME_BYTES;
     loop {
         let has_room = pusher.in_flight_bytes < if pusher.was_postponed { 1 } else { WINDOW_BYTES };
@@ -111,18 +136,23 @@ pub(super) async fn run_backlog(
                 pusher.acknowledged(response?).await?;
                 continue;
             }
-            () = connection.until(|work| size.is_ready(work)), if has_room => {}
+            () = connection.until(|work| backlog.is_ready(work)), if has_room => {}
         }
         let mut offers = Vec::new();
         let mut bytes = 0;
         while bytes < frame_bytes
-            && let Some(mut offer) = next_offer(connection, size).await?
+            && let Some(mut offer) = next_offer(connection, backlog).await?
         {
             bytes += offer.size();
-            if size == Size::Large {
+            if let Backlog::Values(lane) = backlog {
                 let hash = chunks::hash_of(&offer.header);
                 let value = offer.body.take();
-                let has = std::mem::take(&mut progress);
+                // Only the first value can have been begun on an earlier connection.
+                let has = if std::mem::take(&mut is_first) {
+                    connection.uploaded[lane]
+                } else {
+                    Progress::default()
+                };
                 for chunk in chunks::cut(hash, value.unwrap_or_default(), has) {
                     pusher.requests.send(&SiteRequest::Chunk(chunk)).await?;
                 }
@@ -136,17 +166,25 @@ pub(super) async fn run_backlog(
 }
 
 /// Takes keys from a queue until one has a record that still has to be sent.
-async fn next_offer(connection: &Connection, size: Size) -> Result<Option<Offer>, StorageError> {
+async fn next_offer(
+    connection: &Connection,
+    backlog: Backlog,
+) -> Result<Option<Offer>, StorageError> {
     let store = connection.site.store();
-    while let Some(key) = connection.change(|work| size.queue(work).take()) {
-        let value_bytes_max = if size == Size::Small { PART_BYTES } else { usize::MAX };
+    while let Some(key) = connection.change(|work| backlog.queue(work).take()) {
+        let value_bytes_max = if backlog == Backlog::Records { PART_BYTES } else { usize::MAX };
         if let Some(offer) = store.shared_ranges().offer(key.clone(), value_bytes_max).await?
             && connection.share.may_push(&key, &offer.header)
             && is_due(&connection.work(), &offer.header)
         {
-            return Ok(Some(offer));
+            let lane = connection.lane(offer.header.content.size());
+            if backlog == Backlog::Records || backlog == Backlog::Values(lane) {
+                return Ok(Some(offer));
+            }
+            // The value was replaced, and its chunks would now mix with those of the other lane.
+            add_to_backlog(connection, &key);
         }
-        connection.change(|work| size.queue(work).finish(&key));
+        connection.change(|work| backlog.queue(work).finish(&key));
     }
     Ok(None)
 }
@@ -160,7 +198,7 @@ struct Pusher<'a> {
     connection: &'a Connection,
     requests: Requests<'a>,
     /// `None` for the stream of new writes.
-    size: Option<Size>,
+    backlog: Option<Backlog>,
     in_flight: VecDeque<(Vec<(Key, Header)>, usize)>,
     in_flight_bytes: usize,
     /// Whether the last answer postponed something. One frame is then enough to try again.
@@ -168,12 +206,12 @@ struct Pusher<'a> {
 }
 
 impl<'a> Pusher<'a> {
-    fn new(connection: &'a Connection, size: Option<Size>) -> Self {
+    fn new(connection: &'a Connection, backlog: Option<Backlog>) -> Self {
         let requests = Requests::new(connection);
         Self {
             connection,
             requests,
-            size,
+            backlog,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
             was_postponed: false,
@@ -182,8 +220,8 @@ impl<'a> Pusher<'a> {
 
     async fn send(&mut self, offers: Vec<Offer>) -> Result<(), LinkError> {
         let Some(first) = offers.first() else { return Ok(()) };
-        let bytes = match self.size {
-            Some(Size::Large) => record_bytes(0, first.header.content.size()),
+        let bytes = match self.backlog {
+            Some(Backlog::Values(_)) => record_bytes(0, first.header.content.size()),
             _ => offers.iter().map(Offer::size).sum(),
         };
         let records = offers.iter().map(|it| (it.key.clone(), it.header.clone())).collect();
@@ -194,7 +232,7 @@ impl<'a> Pusher<'a> {
 
     async fn acknowledged(&mut self, response: HubResponse) -> Result<(), LinkError> {
         let connection = self.connection;
-        let size = self.size;
+        let backlog = self.backlog;
         let (records, bytes) = self.in_flight.pop_front().ok_or_else(LinkError::unexpected)?;
         self.in_flight_bytes -= bytes;
         let results = match response {
@@ -219,15 +257,16 @@ impl<'a> Pusher<'a> {
         connection.change(|work| {
             work.pushed.unite(&sent);
             work.seen.unite(&sent);
-            if size.is_some() && results.contains(&PushResult::Held) {
+            if backlog.is_some() && results.contains(&PushResult::Held) {
                 work.pacer.progressed();
             }
             work.traffic.records_sent += sent.count();
             for ((key, header), result) in records.into_iter().zip(results) {
-                if let Some(size) = size {
-                    size.queue(work).finish(&key);
+                if let Some(backlog) = backlog {
+                    backlog.queue(work).finish(&key);
                 }
-                note(work, size, (key, &header), result);
+                let lane = connection.lane(header.content.size());
+                note(work, backlog, (key, &header, lane), result);
             }
         });
         Ok(())
@@ -235,14 +274,21 @@ impl<'a> Pusher<'a> {
 }
 
 /// Queues what follows from the hub's answer about one record.
-fn note(work: &mut Work, size: Option<Size>, (key, header): (Key, &Header), result: PushResult) {
+fn note(
+    work: &mut Work,
+    backlog: Option<Backlog>,
+    (key, header, lane): (Key, &Header, Lane),
+    result: PushResult,
+) {
     let waiting = |why: &str| Setback::Waiting(why.to_owned());
     match result {
         PushResult::Held if header.content == Content::Tombstone => work.pacer.room_made(),
         // A session brings the winner. The backlog has one already.
-        PushResult::Outdated if size.is_none() => work.pacer.request_session(),
+        PushResult::Outdated if backlog.is_none() => work.pacer.request_session(),
         PushResult::Held | PushResult::Outdated => {}
-        PushResult::Lacking if size != Some(Size::Large) => work.to_upload.extend([key]),
+        PushResult::Lacking if backlog != Some(Backlog::Values(lane)) => {
+            work.to_upload[lane].extend([key])
+        }
         PushResult::Lacking => work.pacer.set_back(waiting("a large value has to be sent again")),
         PushResult::Postponed(why) => {
             work.pacer.value_postponed(header.content.size(), printable(&why));

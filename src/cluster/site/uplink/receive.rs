@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 
 use super::connection::{Connection, Requests};
+use crate::lanes::Lane;
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::{Dot, Key};
@@ -63,22 +64,25 @@ pub(super) async fn listen(
             }
             HubMessage::Stopping => return Err(connection.drain().await),
             HubMessage::Close(reason) => return Err(reason.into()),
-            HubMessage::Welcome(_) => return Err(LinkError::unexpected()),
+            HubMessage::Welcome(_) | HubMessage::MediumProgress(_) => {
+                return Err(LinkError::unexpected());
+            }
         }
     }
 }
 
-pub(super) async fn run_pull(connection: &Connection) -> Result<Infallible, LinkError> {
+/// Fetches the values of one lane.
+pub(super) async fn run_pull(connection: &Connection, lane: Lane) -> Result<Infallible, LinkError> {
     let mut requests = Requests::new(connection);
     let mut asked = VecDeque::new();
     // Only the first value can have been begun on an earlier connection.
-    let mut progress = connection.work().downloads.incoming.progress();
+    let mut progress = connection.work().downloads.incoming[lane].progress();
     loop {
-        let is_ready = connection.until(|work| work.downloads.lacking.is_ready());
+        let is_ready = connection.until(|work| work.downloads.lacking[lane].is_ready());
         tokio::select! {
             biased;
             () = is_ready, if asked.len() < FETCHES_MAX => {
-                let Some(key) = connection.work().downloads.lacking.take() else { continue };
+                let Some(key) = connection.work().downloads.lacking[lane].take() else { continue };
                 let held = connection.site.store().shared_ranges().offer(key.clone(), 0).await?;
                 let holding = held.map(|it| HeldRecord::of(it.key, &it.header));
                 asked.push_back((key.clone(), holding.as_ref().map(|it| it.dot)));
@@ -86,10 +90,10 @@ pub(super) async fn run_pull(connection: &Connection) -> Result<Infallible, Link
                 requests.send(&SiteRequest::Fetch(key, holding, has)).await?;
             }
             response = requests.receive() => match response? {
-                HubResponse::Chunk(chunk) => connection.work().downloads.incoming.append(&chunk),
+                HubResponse::Chunk(chunk) => connection.work().downloads.incoming[lane].append(&chunk),
                 HubResponse::Fetched(difference) => {
                     let (key, dot) = asked.pop_front().ok_or_else(LinkError::unexpected)?;
-                    store_fetched(connection, &key, dot, difference).await?;
+                    store_fetched(connection, lane, &key, dot, difference).await?;
                 }
                 _ => return Err(LinkError::unexpected()),
             },
@@ -99,11 +103,12 @@ pub(super) async fn run_pull(connection: &Connection) -> Result<Infallible, Link
 
 async fn store_fetched(
     connection: &Connection,
+    lane: Lane,
     key: &Key,
     held: Option<Dot>,
     difference: Option<Box<Difference>>,
 ) -> Result<(), LinkError> {
-    let arrived = std::mem::take(&mut connection.work().downloads.incoming);
+    let arrived = std::mem::take(&mut connection.work().downloads.incoming[lane]);
     if let Some(mut difference) = difference {
         if let Some((header, body)) = &mut difference.held {
             *body = arrived.finish(header);
@@ -118,8 +123,8 @@ async fn store_fetched(
         connection.site.store().site().mark_sent(Run(dot, dot).into()).await?;
     }
     connection.change(|work| {
-        work.downloads.lacking.finish(key);
-        if work.downloads.lacking.is_idle() && std::mem::take(&mut work.owes_session) {
+        work.downloads.lacking[lane].finish(key);
+        if work.downloads.is_idle() && std::mem::take(&mut work.owes_session) {
             work.pacer.request_session();
         }
     });

@@ -8,12 +8,13 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::Site;
 use super::connection::{Connection, HubLink};
+use crate::lanes::PerLane;
 use crate::pacing::Backoff;
 use crate::peer::{Closed, PeerError, Stream, StreamKind, printable};
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::{HubAddress, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
-use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Welcome};
+use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Progress, Release, Welcome};
 
 /// How long a welcome may take, besides a few round trips.
 const WELCOME_WAIT: Duration = Duration::from_secs(4);
@@ -32,8 +33,16 @@ const QUORUM_PAUSE: Duration = Duration::from_secs(60);
 /// A connection, and the hub's greeting if it has sent one yet.
 pub(super) type Found = (HubLink, Option<Greeting>);
 
-/// The first stream, the welcome on it, and when the site sent its hello.
-pub(super) type Greeting = (Stream, Welcome, Instant);
+/// What a hub has sent in answer to a hello.
+pub(super) struct Greeting {
+    /// The first stream.
+    pub stream: Stream,
+    pub welcome: Welcome,
+    /// What the hub has of the values that the site was sending.
+    pub uploaded: PerLane<Progress>,
+    /// When the site sent its hello.
+    pub hello_at: Instant,
+}
 
 /// A hub that is left alone for a while.
 struct Refusal {
@@ -195,11 +204,16 @@ impl<'a> Search<'a> {
             let mut stream = link.open(StreamKind::System).await?;
             send(&mut stream, &release).await?;
             send(&mut stream, &hello).await?;
-            match receive(&mut stream).await? {
+            let (medium, message) = match receive(&mut stream).await? {
+                HubMessage::MediumProgress(progress) => (progress, receive(&mut stream).await?),
+                message => (Progress::default(), message),
+            };
+            match message {
                 HubMessage::Welcome(welcome)
                     if link.peer().validity.contains(&self.time_by(&welcome)) =>
                 {
-                    Ok((stream, welcome, hello_at))
+                    let uploaded = PerLane { medium, large: welcome.progress };
+                    Ok(Greeting { stream, welcome, uploaded, hello_at })
                 }
                 HubMessage::Welcome(_) => {
                     let why = "its certificate has expired; renew it with `kvs cert node NAME`";

@@ -16,6 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, Requests, Traffic, Work};
 use super::pacer::Setback;
+use crate::lanes::Lane;
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
 use kvs_core::model::Timestamp;
@@ -77,13 +78,17 @@ impl Session<'_> {
         let awaited = std::mem::take(&mut site.state().awaited);
         let seen = self.ask_seen(awaited).await?;
         self.compare_all().await?;
-        // A record can move from the first queue to the second, so the order matters.
+        // A record can move from the first queue to a lane, so the order matters.
         self.settle(|work| &work.to_push).await?;
-        self.settle(|work| &work.to_upload).await?;
+        for lane in Lane::ALL {
+            self.settle(|work| &work.to_upload[lane]).await?;
+        }
         if !gaps.is_empty() {
             self.claim(gaps).await?;
         }
-        self.settle(|work| &work.downloads.lacking).await?;
+        for lane in Lane::ALL {
+            self.settle(|work| &work.downloads.lacking[lane]).await?;
+        }
         let outcome = connection.work().pacer.outcome();
         let is_complete = outcome.is_complete();
         let now = site.clock().now();
@@ -196,7 +201,7 @@ impl Session<'_> {
 
     /// Waits for the keys that are in a queue now. A large value can take hours, so what the pushes
     /// miss meanwhile is compared without waiting for the next session.
-    async fn settle(&mut self, queue: fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
+    async fn settle(&mut self, queue: impl Fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
         let connection = self.connection;
         let watermark = queue(&connection.work()).watermark();
         loop {
