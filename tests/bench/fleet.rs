@@ -43,6 +43,8 @@ const SHARED_KEYS: usize = 100;
 /// How many sites start at once. They all share this process, and its cores with the hubs.
 const WAVE: usize = 1000;
 const CHANGES: usize = 5;
+/// Enough to fill the window of a site's stream.
+const FILE_BYTES: usize = 320_000;
 const PATIENCE: Duration = Duration::from_secs(300);
 
 struct Shop {
@@ -107,8 +109,12 @@ async fn until_all(shops: &[Shop], is_done: impl Fn(&Shop) -> bool) {
 
 /// Writes a new key on the hub, and returns the seconds until every site has it.
 async fn spread(hub: &Node, shops: &[Shop], name: &str) -> f64 {
+    spread_value(hub, shops, name, load::VALUE.into()).await
+}
+
+async fn spread_value(hub: &Node, shops: &[Shop], name: &str, value: Vec<u8>) -> f64 {
     let (began, key) = (Instant::now(), Key::parse(&format!("config/{name}")).expect("a key"));
-    hub.client.put(&format!("/kv/{key}"), load::VALUE).await.expect(201);
+    hub.client.put(&format!("/kv/{key}"), value).await.expect(201);
     until_all(shops, |shop| shop.store.head_now(&key).is_ok_and(|it| it.is_some())).await;
     began.elapsed().as_secs_f64()
 }
@@ -188,5 +194,13 @@ async fn main() -> ExitCode {
     let peak = cluster.nodes.iter().map(Node::memory_peak).max().expect("two hubs");
     let more = peak.saturating_sub(alone) as f64 / 1e6;
     is_met &= row("a surviving hub's additional memory, at its peak", more, "MB", 500.0);
+
+    let file = (0..FILE_BYTES / 32).flat_map(|_| Clock::system().random::<32>()).collect();
+    let seconds = spread_value(&cluster.nodes[0], &shops, "file", file).await;
+    let after = cluster.nodes.iter().map(Node::memory_peak).max().expect("two hubs");
+    let more = after.saturating_sub(peak) as f64 / 1e6;
+    println!(
+        "a file of {FILE_BYTES} bytes took {seconds:.1} s, and raised that peak by {more:.0} MB"
+    );
     if is_met { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

@@ -6,7 +6,6 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use quinn::congestion::BbrConfig;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ConnectionId, TransportConfig, ValidationTokenConfig};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
@@ -23,6 +22,7 @@ use rustls::{
     RootCertStore, ServerConfig, SignatureScheme,
 };
 
+use super::congestion;
 use crate::peer::tls::{self, Material};
 use kvs_core::model::{CaHash, SiteKey, Timestamp};
 use kvs_runtime::certificate::{self, files::provider};
@@ -38,11 +38,12 @@ const PUBLIC_HEAD: &[u8] = b"\x30\x2a\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00";
 const SECRET_HEAD: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 /// A site's streams: 8 for syncing, and 64 for forwarded requests.
 const STREAMS_MAX: u32 = 72;
-/// The windows are small, because a hub needs them for each site.
-const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-const CONNECTION_WINDOW_BYTES: u32 = 8 * STREAM_WINDOW_BYTES;
-/// Ten packets, as in RFC 9002. quinn's BBR would start with 200, a minute's worth at 32 kbit/s.
-const INITIAL_WINDOW_BYTES: u64 = 12_000;
+/// The windows are small, because a hub needs them for each site. At round trips of 70 ms, a stream
+/// carries up to 30 Mbit/s.
+const STREAM_WINDOW_BYTES: u32 = 256 << 10;
+/// Both lanes and a backlog of records can fill their streams at once. If they could fill this window
+/// too, a small write would have to wait until it reopens.
+const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
 
 /// Returns the public key that belongs to the private key in a join string.
 #[must_use]
@@ -156,14 +157,11 @@ pub(super) fn outer_config(clock: &Clock) -> Result<ClientConfig, Error> {
 }
 
 fn transport(streams_max: u32) -> TransportConfig {
-    // Cubic takes every loss for congestion, and crawls on a radio link.
-    let mut bbr = BbrConfig::default();
-    bbr.initial_window(INITIAL_WINDOW_BYTES);
     let mut transport = tls::transport(streams_max, CONNECTION_WINDOW_BYTES);
     transport
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .send_window(CONNECTION_WINDOW_BYTES.into())
-        .congestion_controller_factory(Arc::new(bbr))
+        .congestion_controller_factory(Arc::new(congestion::Factory))
         // BBR measures the link by its acknowledgements, so they must not be held back.
         .ack_frequency_config(None);
     transport

@@ -3,8 +3,10 @@
 //! - [`dialer`] is the site's end. It sends each hub a [`probe`] until one answers.
 //! - [`listener`] is the hub's end.
 //! - [`identity`] says how the two recognize each other, and [`link`] wraps their connection.
+//! - [`congestion`] limits how much is in flight.
 //! - [`tunnel`] carries the same packets over a WebSocket where UDP is blocked.
 
+mod congestion;
 mod dialer;
 mod identity;
 mod link;
