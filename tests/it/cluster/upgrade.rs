@@ -51,6 +51,7 @@ impl Load {
             let [local, strong] = folders(round);
             use_keys(&client, &local).await.expect("a local request has an outcome");
             use_local_ranges(&client, &local).await;
+            client.put(&format!("/kv/{local}/file"), file(round)).await.expect(201);
             let use_strong_keys = async {
                 use_keys(&client, &strong).await?;
                 use_consul_lock(&client, &strong).await?;
@@ -95,6 +96,11 @@ fn oldest_binary() -> Option<OsString> {
 
 fn folders(round: usize) -> [String; 2] {
     [format!("data/{round}"), format!("strong/@{round}")]
+}
+
+/// A large value. The rounds use both lanes in turn.
+fn file(round: usize) -> String {
+    format!("{round:>10}").repeat([2_000, 20_000][round % 2])
 }
 
 async fn increment(client: &Client, key: &str) -> Result<(), String> {
@@ -167,6 +173,7 @@ async fn use_consul_lock(client: &Client, folder: &str) -> Result<(), String> {
 
 /// Checks the node's own copy.
 async fn has_round(node: &Node, round: usize, is_abandoned: bool) {
+    node.reads(&format!("/kv/{}/file", folders(round)[0]), &file(round)).await;
     for folder in folders(round).into_iter().take(if is_abandoned { 1 } else { 2 }) {
         let mode = if folder.starts_with("strong") { "?consistency=local" } else { "" };
         node.reads(&format!("/kv/{folder}/count{mode}"), "4").await;
