@@ -98,7 +98,9 @@ pub(super) async fn run_sender(
         let is_taken = matches!(answer, Ok(Some(PushAnswer::Durable)));
         let own: Vec<_> = writes.iter().filter_map(|write| write.own_since).collect();
         shared.statuses.change_lag(connection.peer().id, |lag, _| {
-            own.iter().for_each(|at| lag.answered(at.into_std(), is_taken));
+            for at in &own {
+                lag.answered(at.into_std(), is_taken);
+            }
         });
         if let Err(error) = &answer {
             tracing::debug!(peer = %connection.peer().name, %error, "an offer has failed");

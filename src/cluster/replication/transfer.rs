@@ -221,8 +221,8 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     /// Fetches and merges the lacking values of this lane and of any lane for smaller values. The
     /// peer must be waiting for a message.
     pub(super) async fn fetch_up_to(&mut self, lane: Lane) -> Result<(), StreamError> {
-        let is_due = |_: &Key, header: &mut Header| Lane::of(header.content.size()) <= lane;
-        let mut named: Vec<_> = self.lacking.extract_if(.., is_due).collect();
+        let mut named: Vec<_> = std::mem::take(&mut self.lacking).into_iter().collect();
+        self.lacking.extend(named.extract_if(.., |(_, it)| Lane::of(it.content.size()) > lane));
         if named.is_empty() {
             return Ok(());
         }

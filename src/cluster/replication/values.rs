@@ -227,17 +227,18 @@ impl<R: Requester> Fetch<'_, R> {
         let waits_for =
             |id| shared.connections().get(id).is_some_and(|it| connection.waits_for(it));
         let (mut batch, mut bytes) = (Vec::new(), 0);
-        for _ in 0..self.waiting.len() {
-            let Some((key, header)) = self.waiting.pop_front_if(|_| bytes < BATCH_BYTES) else {
-                break;
-            };
+        let mut skipped = Vec::new();
+        while bytes < BATCH_BYTES
+            && let Some((key, header)) = self.waiting.pop_front()
+        {
             if let Some(guard) = shared.arriving.begin(header.dot, peer, waits_for) {
                 bytes += wire::record_bytes(key.as_bytes().len(), value_of(&header).1 as u64);
                 batch.push(Asked { key, header, guard });
             } else {
-                self.waiting.push_back((key, header));
+                skipped.push((key, header));
             }
         }
+        self.waiting.extend(skipped);
         batch
     }
 
@@ -333,13 +334,13 @@ pub(super) async fn serve_fetch<M: Serialize>(
     };
     let (leaving, began) = (shared.leaving.clone(), shared.clock.instant());
     let peer = connection.peer().id;
-    let begin = move |dot| {
+    let guard_for = move |dot| {
         let is_refused = may_refuse && leaving.is_being_relayed(dot, began);
         if is_refused { None } else { leaving.begin(dot, peer, |_| may_refuse) }
     };
     let Sending { wanted, mut guards, busy } = shared
         .store
-        .blocking(|store| begin_sending(store, wanted, begin))
+        .blocking(|store| begin_sending(store, wanted, guard_for))
         .await
         .map_err(SessionError::Store)?;
     if connection.link.protocol() < LANES_PROTOCOL {
@@ -381,12 +382,12 @@ struct Sending {
 fn begin_sending(
     store: &Store,
     wanted: Vec<WantedValue>,
-    begin: impl Fn(Dot) -> Option<TransitGuard>,
+    guard_for: impl Fn(Dot) -> Option<TransitGuard>,
 ) -> Result<Sending, StorageError> {
     let mut sending = Sending::default();
     for value in wanted {
         if let Some(header) = store.sessions().header_only(&value.key, 0)? {
-            let Some(guard) = begin(header.dot) else {
+            let Some(guard) = guard_for(header.dot) else {
                 sending.busy.push(value.key);
                 continue;
             };

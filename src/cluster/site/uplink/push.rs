@@ -287,7 +287,7 @@ fn note(
         PushResult::Outdated if backlog.is_none() => work.pacer.request_session(),
         PushResult::Held | PushResult::Outdated => {}
         PushResult::Lacking if backlog != Some(Backlog::Values(lane)) => {
-            work.to_upload[lane].extend([key])
+            work.to_upload[lane].push(key);
         }
         PushResult::Lacking => work.pacer.set_back(waiting("a large value has to be sent again")),
         PushResult::Postponed(why) => {
