@@ -18,6 +18,8 @@ const GAIN: u64 = 3;
 /// A connection that has been idle has no measurement, and starts from this limit. It fits into
 /// a queue of 250 ms at 1 Mbit/s.
 const LIMIT_BYTES_MIN: u64 = 32 << 10;
+/// On a LAN, the nodes' own work takes much longer than the shortest round trip.
+const DELAY_MIN: Duration = Duration::from_millis(20);
 
 pub(super) struct Factory;
 
@@ -45,9 +47,9 @@ impl Limit {
     fn on_ack(&mut self, now: Instant, bytes: u64, smoothed_rtt: Duration, min_rtt: Duration) {
         let elapsed = now - self.round_began;
         if elapsed > smoothed_rtt {
-            let in_min_rtt =
-                u128::from(self.acknowledged_bytes) * min_rtt.as_nanos() / elapsed.as_nanos();
-            let limit = u64::try_from(in_min_rtt).unwrap_or(u64::MAX).saturating_mul(GAIN);
+            let delay = min_rtt.max(DELAY_MIN).as_nanos();
+            let product = u128::from(self.acknowledged_bytes) * delay / elapsed.as_nanos();
+            let limit = u64::try_from(product).unwrap_or(u64::MAX).saturating_mul(GAIN);
             *self = Self { bytes: limit.max(LIMIT_BYTES_MIN), ..Self::new(now) };
         }
         self.acknowledged_bytes += bytes;
