@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use kvs_support::skip;
@@ -69,6 +70,141 @@ fn only_the_commit_has_the_handles_that_write_keys() {
     let mut users = sources_with("src/server/ops", imports);
     users.retain(|path| !path.contains("/commit/") && !path.ends_with("/handles.rs"));
     report(users);
+}
+
+/// The modules of `src/store`. Each may use only those before it.
+const STORE_LAYERS: &str = "engine types format clocks state repair shared batch write votes sites \
+    api api/admission api/audit api/clocks api/members api/system api/feed api/reports \
+    api/maintenance api/disk api/fitness api/read api/write api/session api/sites \
+    api/votes api/backup";
+
+/// Returns the index and the name of the layer that contains a module such as `api/read/scan`.
+fn layer_of(module: &str) -> Option<(usize, &'static str)> {
+    let contains = |layer: &str| Path::new(module).starts_with(layer);
+    STORE_LAYERS.split(' ').enumerate().filter(|(_, layer)| contains(layer)).last()
+}
+
+/// Splits code into words, and single characters of punctuation.
+fn tokens(code: &str) -> Vec<&str> {
+    let pieces = code.split_inclusive(|c: char| !c.is_alphanumeric() && c != '_');
+    let pairs = pieces.map(|it| it.split_at(it.char_indices().last().map_or(0, |(at, _)| at)));
+    pairs.flat_map(<[_; 2]>::from).filter(|token| !token.trim().is_empty()).collect()
+}
+
+/// Returns the target of every path in `module` that begins with `crate` or `super`.
+fn paths_in(module: &str, tokens: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    // The path so far, and the prefix of each open group as in `a::{b, c}`.
+    let (mut path, mut groups) = (None::<PathBuf>, Vec::new());
+    for (before, token) in tokens.iter().zip(&tokens[1..]) {
+        match (*token, &mut path) {
+            ("crate", None) => path = Some(PathBuf::new()),
+            ("super", None) => path = Path::new(module).parent().map(Path::to_owned),
+            ("super", Some(path)) => drop(path.pop()),
+            (":", _) | (_, None) => {}
+            ("{", Some(path)) if *before == ":" => groups.push(path.clone()),
+            (name, Some(path)) if [":", "{", ","].contains(before) && name != "}" => {
+                path.push(name);
+            }
+            (end, Some(target)) => {
+                found.push(target.display().to_string());
+                groups.truncate(groups.len().saturating_sub(usize::from(end == "}")));
+                path = groups.last().cloned();
+            }
+        }
+    }
+    found
+}
+
+/// Returns the type and the name of every method, except for those of traits.
+fn methods_in(code: &str) -> Vec<(&str, &str)> {
+    let mut found = Vec::new();
+    for block in code.split("\nimpl").skip(1).filter_map(|rest| rest.split("\n}").next()) {
+        let header = block.lines().next().filter(|header| !header.contains(" for "));
+        let Some(header) = header else { continue };
+        let header =
+            header.strip_prefix('<').and_then(|it| it.split_once("> ")).map_or(header, |it| it.1);
+        let owner = tokens(header)[0];
+        found.extend(tokens(block).windows(2).filter(|it| it[0] == "fn").map(|it| (owner, it[1])));
+    }
+    found
+}
+
+/// Checks modules, each given by its path and its code, against [`STORE_LAYERS`].
+fn layering_violations(modules: &[(String, String)]) -> Vec<String> {
+    let mut findings = Vec::new();
+    let mut layered = Vec::new();
+    for (module, code) in modules {
+        match layer_of(module) {
+            Some(layer) => layered.push((layer, module, code, tokens(code).join(" ") + " ")),
+            None => findings.push(format!("{module} is in no layer")),
+        }
+    }
+    for (layer, module, code, _) in &layered {
+        // What `lib.rs` re-exports is in no layer, and so cannot be used.
+        let bare = ["pub(crate)", "pub(super)"]
+            .iter()
+            .fold((*code).clone(), |it, vis| it.replace(vis, ""));
+        for path in paths_in(module, &tokens(&format!(";{bare};"))) {
+            if layer_of(&path).is_none_or(|used| used > *layer) {
+                findings.push(format!("{module} uses {path}"));
+            }
+        }
+        // A method needs no import, so one that is added to an earlier type could hide a cycle.
+        for (owner, method) in methods_in(code) {
+            let defines = |text: &str| {
+                ["struct", "enum"].iter().any(|it| text.contains(&format!("{it} {owner} ")))
+            };
+            if layered.iter().any(|(other, .., text)| other == layer && defines(text)) {
+                continue;
+            }
+            if !["Store", "Maintenance", "Disk"].contains(&owner) {
+                findings.push(format!("{module} adds {method} to {owner}, of another layer"));
+            }
+            let handle = owner.to_lowercase();
+            let calls = [
+                format!("{handle} ."),
+                format!("{handle} ( ) ."),
+                format!("{owner} : :"),
+                "self .".to_owned(),
+            ];
+            for (other, caller, _, text) in &layered {
+                let has_self = text.contains(&format!("impl {owner} "));
+                let mut calls = calls.iter().filter(|call| has_self || *call != "self .");
+                if other < layer && calls.any(|call| text.contains(&format!("{call} {method} ("))) {
+                    findings.push(format!("{caller} calls {owner}::{method} of {module}"));
+                }
+            }
+        }
+    }
+    findings
+}
+
+#[test]
+fn each_layer_of_the_store_uses_only_earlier_ones() {
+    for (code, violations) in [
+        ("use crate::engine::{Family, rocks::{self, Rocks}}; use super::Tree;", 0),
+        ("use crate::Store;", 1),
+        ("use crate::{engine::Family, batch::WriteBatch};", 1),
+        ("fn f() { g(crate::write::merge()) }", 1),
+        ("fn f(shared: &super::super::shared::Shared) {}", 1),
+        ("\nimpl<'a> Overlay<'a> {\n fn f() {}\n}", 1),
+        ("fn f() { store\n.votes(); }", 1),
+    ] {
+        let later = ("api/votes".into(), "\nimpl Store {\n fn votes() {}\n}".into());
+        let found = layering_violations(&[("state/feed".into(), code.into()), later]);
+        assert_eq!(found.len(), violations, "{code}: {found:?}");
+    }
+    let mut modules = Vec::new();
+    for path in sources_with("src/store", |_| true) {
+        let module = path["src/store/".len()..].trim_end_matches(".rs").trim_end_matches("/mod");
+        if !["lib", "testing"].contains(&module) && !has_word(module, "tests") {
+            let code = code(&path);
+            let code = code.split(" tests {").next().unwrap();
+            modules.push((module.to_owned(), code.to_owned()));
+        }
+    }
+    report(layering_violations(&modules));
 }
 
 /// Checks the names in the quoted lines that follow the rules. A switch belongs to the model that

@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 
 use crate::engine::memory::Memory;
 use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
-use crate::families::check::Check;
-use crate::families::context::CausalState;
-use crate::families::feed::Window;
-use crate::families::{CachedMeta, reports};
-use crate::read::merkle::Tree;
+use crate::format::Check;
+use crate::format::reports;
+use crate::state::CachedMeta;
+use crate::state::CausalState;
+use crate::state::Tree;
+use crate::state::Window;
 use crate::{Change, Lifetime, Store, Write};
 use kvs_core::model::{Condition, ContentType, Expected, Header, Key};
 

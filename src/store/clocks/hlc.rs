@@ -5,11 +5,30 @@
 use std::time::Duration;
 
 use super::horizon::STEP_MIN;
-use super::trust::ClockRules;
-use crate::families::context::Stamps;
-use crate::families::records::{Draft, NewValue};
-use crate::families::stored::{LocalFlags, Stored};
-use kvs_core::model::{Header, Timestamp, Version};
+use super::trust::{ClockReading, ClockRules};
+use crate::format::{Draft, LocalFlags, NewValue, Stored, Totals};
+use kvs_core::model::{Dot, Header, Timestamp, Version};
+
+/// The inputs for the dot and timestamp of the next write.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Stamps {
+    pub totals: Totals,
+    /// This process's last write. If `None`, the next write picks a new actor.
+    pub last: Option<Dot>,
+    /// The value of `last` when a peer's context last ruled out a resumed snapshot.
+    pub sure: Option<Dot>,
+    /// The most recent peer clock that agreed with the local one.
+    pub peer_clock: Option<ClockReading>,
+    /// When this process started, according to the first clock that a peer confirmed.
+    pub confirmed_start: Option<Timestamp>,
+    /// The same according to the fastest clock that has timestamped an unconfirmed write.
+    pub fastest_start: Timestamp,
+    /// The uptime at which the `GcHorizon` was last brought up to date.
+    pub advanced_at: Option<Duration>,
+    /// While the high-water mark is far ahead: the greatest timestamp to take from a site, until
+    /// this uptime.
+    pub site_limit: Option<(Timestamp, Duration)>,
+}
 
 impl ClockRules {
     /// Timestamps a write that is made at `time`. It beats the record that it has `replaced`, and
@@ -27,21 +46,13 @@ impl ClockRules {
     }
 }
 
-impl Stored {
-    /// Whether its timestamp may still be corrected. It has then never left this node, and must
-    /// not.
-    pub(crate) fn may_be_restamped(&self, high_water: Timestamp) -> bool {
-        self.flags.unconfirmed && self.header.version.timestamp > high_water
-    }
-}
-
 /// Finds and corrects the *skewed* writes of this node: those that a wrong clock has timestamped.
 pub(crate) struct SkewCheck<'a> {
-    pub(super) rules: ClockRules,
-    pub(super) now: Timestamp,
+    pub rules: ClockRules,
+    pub now: Timestamp,
     /// How long the process has been running, by the monotonic clock.
-    pub(super) uptime: Duration,
-    pub(super) stamps: &'a Stamps,
+    pub uptime: Duration,
+    pub stamps: &'a Stamps,
 }
 
 impl SkewCheck<'_> {
@@ -68,7 +79,7 @@ impl SkewCheck<'_> {
     }
 
     /// Whether this process made the write. Only then do the uptimes in its flags mean anything.
-    pub(super) fn is_fresh(&self, write: &Header) -> bool {
+    pub(crate) fn is_fresh(&self, write: &Header) -> bool {
         self.stamps.last.is_some_and(|last| last.actor == write.dot.actor)
     }
 

@@ -7,16 +7,14 @@
 //! | [`horizon`] | What time is certain enough to drop dead records by? |
 //! | [`site_time`] | What time does a site go by, and what does a step of it do to lifetimes? |
 //!
-//! [`batch`] and [`site`] apply them in the writer, and [`Clocks`] for the rest of the node.
+//! The write batch applies them in the writer, and [`crate::Clocks`] for the rest of the node.
 //!
 //! Readings of the wall clock, local or a peer's, are paired with the monotonic clock, which cannot
 //! be set. A step of the local clock therefore shows at once, both against its own past and against
 //! every peer.
 
-mod batch;
 mod hlc;
 pub(crate) mod horizon;
-mod site;
 pub(crate) mod site_time;
 pub(crate) mod trust;
 
@@ -25,29 +23,24 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::engine::Engine;
-use super::families::context::Totals;
-use super::{Settings, Shared, StorageError, Store};
-use hlc::SkewCheck;
-use horizon::GcHorizon;
+use crate::engine::{Engine, StorageError};
+use crate::format::{Totals, meta};
+use crate::types::Settings;
+pub(crate) use hlc::{SkewCheck, Stamps};
 use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
 use kvs_runtime::clock::Clock;
-use site::SiteClock;
+use site_time::MachineError;
+pub(crate) use site_time::{OwnLifetime, Remedy, SiteTime, Step};
+pub(crate) use trust::ClockRules;
 pub use trust::{ClockReading, ClockVote};
-use trust::{ClockRules, ClockTally, advanced};
+use trust::{ClockTally, advanced};
 
-/// A reading can be off by half its round trip, so slower ones are discarded.
-const ROUND_TRIP_MAX: Duration = Duration::from_secs(5);
 /// A longer time between two processes is treated as a jump of the clock.
 const DOWNTIME_MAX: Duration = Duration::from_secs(30 * 86_400);
-/// How long a sole member's jump has to last before sites without a clock follow it.
-const JUMP_PROBATION: Duration = Duration::from_secs(120);
 /// How long a step back has to last before the sites follow it whose clocks have not made it.
 const SETBACK_PROBATION: Duration = Duration::from_secs(86_400);
-const VOTE_POLL: Duration = Duration::from_millis(5);
 
 /// The present by the voters' clocks. Each bound errs on the side of a longer lifetime.
 #[derive(Clone, Copy, Debug, Default)]
@@ -88,29 +81,29 @@ impl VoterTime {
     }
 }
 
-struct PeerClock {
-    reading: ClockReading,
+pub(crate) struct PeerClock {
+    pub reading: ClockReading,
     /// Whether the local clock agreed at the time.
-    agreed: bool,
+    pub agreed: bool,
 }
 
-/// What [`Clocks`] keeps in memory. Whatever changes with a commit is in `families::context`.
-pub(super) struct ClockState {
+/// What `Clocks` keeps in memory. Whatever changes with a commit is in [`Stamps`].
+pub(crate) struct ClockState {
     pub rules: ClockRules,
     pub opened_at: Instant,
     /// What [`Clock::elapsed`] showed then.
     opened_after: Duration,
     /// `None` on a member.
-    site: Option<SiteClock>,
-    clock: Clock,
+    pub site: Option<SiteClock>,
+    pub clock: Clock,
     /// The latest reading from each connected peer.
-    peers: Mutex<BTreeMap<NodeId, PeerClock>>,
+    pub peers: Mutex<BTreeMap<NodeId, PeerClock>>,
     /// When the first session of this process asked for a vote.
-    vote_began: OnceLock<Instant>,
+    pub vote_began: OnceLock<Instant>,
     /// The last reading of the local clock that followed from the one before.
     baseline: Mutex<ClockReading>,
     /// What that was before the clock was set back, until that is undone or has lasted.
-    before_setback: Mutex<Option<ClockReading>>,
+    pub before_setback: Mutex<Option<ClockReading>>,
 }
 
 impl ClockState {
@@ -142,7 +135,7 @@ impl ClockState {
         })
     }
 
-    fn readings(&self) -> Vec<ClockReading> {
+    pub(crate) fn readings(&self) -> Vec<ClockReading> {
         self.peers.lock().values().map(|peer| peer.reading).collect()
     }
 
@@ -187,7 +180,7 @@ impl ClockState {
 
     /// Returns the jump that has brought the clock to `now`, until the GC `horizon` has followed
     /// it.
-    fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
+    pub(crate) fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
         let instant = self.clock.instant();
         let mut baseline = self.baseline.lock();
         let expected = advanced(*baseline, instant).max(horizon);
@@ -203,14 +196,14 @@ impl ClockState {
         None
     }
 
-    /// See [`Clocks::error`].
+    /// See `Clocks::error`.
     pub(crate) fn error(&self, clock: Timestamp) -> Option<String> {
         let instant = self.clock.instant();
         let peers = self.peers.lock().values().map(|it| advanced(it.reading, instant)).collect();
         self.rules.error(clock, peers)
     }
 
-    fn tally(&self, members: &[(Member, MemberState)], me: NodeId) -> ClockTally {
+    pub(crate) fn tally(&self, members: &[(Member, MemberState)], me: NodeId) -> ClockTally {
         let peers = self.peers.lock();
         let agreed = peers.values().filter(|peer| peer.agreed).count();
         let others = members.iter().filter(|(member, state)| state.is_up() && member.id != me);
@@ -221,214 +214,54 @@ impl ClockState {
             unmeasured: others.filter(|(member, _)| !peers.contains_key(&member.id)).count(),
         }
     }
+
+    /// Returns `None` on a member.
+    pub(super) fn site_time(&self) -> Option<SiteTime> {
+        self.site.as_ref().map(|site| *site.time.lock())
+    }
+
+    pub(crate) fn publish(&self, time: SiteTime) {
+        if let Some(site) = &self.site {
+            self.clock.set(time.started_at.plus(self.uptime()));
+            *site.time.lock() = time;
+        }
+    }
 }
 
-impl Shared {
-    /// The time by which expiry is judged: the clock, or the latest known time while the clock is
-    /// implausible.
-    pub(super) fn now(&self) -> Timestamp {
-        let clock = self.clock.now();
-        if self.clocks.rules.is_plausible(clock) {
-            return clock;
-        }
-        self.causal_state.lock().stamps.totals.known_time()
-    }
+/// What a site keeps in memory about its time.
+pub(crate) struct SiteClock {
+    /// As of the last commit.
+    time: Mutex<SiteTime>,
+    /// From the last time of the previous process to the first time of this one.
+    pub stop: Step,
+    /// What [`meta::UNCHECKED_SINCE`] was at the start.
+    pub unchecked_since: Option<Timestamp>,
+    /// The uptime until which the site ignores its machine's clock.
+    pub connected_until: Mutex<Duration>,
 }
 
-/// Judges this node's clock and those of its peers.
-#[derive(Clone, Copy, Debug)]
-pub struct Clocks<'a> {
-    pub(super) store: &'a Store,
-}
-
-impl<'a> Clocks<'a> {
-    fn state(self) -> &'a ClockState {
-        &self.store.shared.clocks
-    }
-
-    /// Records that a peer's clock showed `theirs` half a `round_trip` ago. Returns what it shows
-    /// now, or `None` if the round trip was too slow to tell.
-    #[must_use]
-    pub fn measure(
-        self,
-        peer: NodeId,
-        theirs: Timestamp,
-        round_trip: Duration,
-    ) -> Option<Timestamp> {
-        if round_trip > ROUND_TRIP_MAX {
-            return None;
+impl SiteClock {
+    pub(super) fn start(
+        engine: &dyn Engine,
+        clock: &Clock,
+        rules: ClockRules,
+        saved: &Totals,
+    ) -> Result<Self, StorageError> {
+        let error = MachineError {
+            ahead: meta::get(engine, meta::MACHINE_AHEAD)?.unwrap_or_default(),
+            was_right: meta::get(engine, meta::MACHINE_WAS_RIGHT)?.unwrap_or_default(),
+        };
+        let known = saved.clock;
+        let certain = saved.before_jump.map_or(known, |it| it.min(known));
+        let time = SiteTime::start(rules, known, certain, error, clock.machine_time());
+        if rules.is_plausible(time.started_at) {
+            clock.set(time.started_at);
         }
-        let ClockState { rules, clock, peers, .. } = self.state();
-        let theirs = theirs.plus(round_trip / 2);
-        let agreed = rules.are_close(theirs, clock.now());
-        peers.lock().insert(peer, PeerClock { reading: (theirs, clock.instant()), agreed });
-        Some(theirs)
-    }
-
-    /// Forgets the clock of a peer that is no longer connected.
-    pub fn forget(self, peer: NodeId) {
-        self.state().peers.lock().remove(&peer);
-    }
-
-    /// Returns an explanation if the local clock is implausible or outnumbered. The node then
-    /// exchanges no data, confirms nobody's clock and drops no dead records.
-    #[must_use]
-    pub fn error(self) -> Option<String> {
-        self.state().error(self.state().clock.now())
-    }
-
-    /// Decides whether to begin a session with a peer whose clock shows `peer`.
-    ///
-    /// After a start, this waits briefly until enough clocks agree that this one cannot be
-    /// outnumbered. Otherwise two nodes with the same wrong clock could sync before they hear from
-    /// the rest of the `members`.
-    pub async fn await_vote(
-        self,
-        peer: Timestamp,
-        members: &watch::Receiver<Vec<(Member, MemberState)>>,
-    ) -> ClockVote {
-        let state = self.state();
-        let ClockState { rules, clock, .. } = state;
-        if !rules.are_close(peer, clock.now()) {
-            return ClockVote::Failed;
-        }
-        let began = *state.vote_began.get_or_init(|| clock.instant());
-        let may_have_jumped = rules.may_have_jumped(clock.now(), self.high_water());
-        loop {
-            let tally = state.tally(&members.borrow(), self.store.identity().node);
-            if let Some(vote) = tally.vote(clock.instant() - began, may_have_jumped) {
-                return vote;
-            }
-            // A watch channel wakes its waiters in random order, which the simulator could not replay.
-            tokio::time::sleep(VOTE_POLL).await;
-        }
-    }
-
-    /// Whether to merge a push from a peer whose clock now reads `peer`.
-    #[must_use]
-    pub fn accepts_push(self, peer: Timestamp) -> bool {
-        let state = self.state();
-        let now = state.clock.now();
-        let stamps = self.store.shared.causal_state.lock().stamps;
-        let skew_check =
-            SkewCheck { rules: state.rules, now, uptime: state.uptime(), stamps: &stamps };
-        // The writes of a fast clock must be restamped first. Until then they would beat the pushed
-        // records, and the push would raise the high-water mark, above which they get their new
-        // timestamps.
-        !skew_check.has_skewed_writes() && state.confirms((peer, state.clock.instant()), now)
-    }
-
-    /// Whether a peer's timestamp is early enough that new writes cannot run out of timestamps.
-    #[must_use]
-    pub fn accepts_timestamp(self, at: Timestamp) -> bool {
-        at < trust::ceiling(self.state().clock.now())
-    }
-
-    /// Returns the time by this node and those of the other voters' `clocks` that agree with it. One
-    /// wrong clock can then neither timestamp a write far ahead nor cut a lifetime short.
-    ///
-    /// # Errors
-    /// Fails if they are fewer than `needed`, or if the local clock is in doubt.
-    pub fn voter_time(
-        self,
-        mut clocks: Vec<Timestamp>,
-        needed: usize,
-    ) -> Result<VoterTime, String> {
-        if let Some(error) = self.error() {
-            return Err(error);
-        }
-        let now = self.state().clock.now();
-        clocks.retain(|clock| self.state().rules.are_close(*clock, now));
-        if 1 + clocks.len() < needed {
-            return Err(
-                "no majority of the voters has a clock within sync.clock_drift_max of this \
-                        node's; check NTP"
-                    .to_owned(),
-            );
-        }
-        let earliest = clocks.iter().copied().fold(now, Ord::min);
-        let latest = clocks.iter().copied().fold(now, Ord::max);
-        let timestamp = if clocks.is_empty() { self.sole_voter_timestamp()? } else { latest };
-        // With an earlier timestamp, a new lifetime could not be told from an old one.
-        let jump = self.state().jump(now, self.gc_horizon()).filter(|_| timestamp >= latest);
-        Ok(VoterTime { earliest, latest, timestamp, jump })
-    }
-
-    /// Judges the clock for a write that cannot be restamped, and that no other voter's clock
-    /// vouches for. Returns its timestamp, which moves the high-water mark no further than a local
-    /// write would.
-    ///
-    /// # Errors
-    /// Fails if a peer contradicts the clock and none confirms it.
-    pub fn sole_voter_timestamp(self) -> Result<Timestamp, String> {
-        let Shared { clock, settings, .. } = &*self.store.shared;
-        let now = clock.now();
-        let stamps = self.store.shared.causal_state.lock().stamps;
-        // The last peer that confirmed the clock counts even if it is gone.
-        let mut readings = self.state().readings();
-        readings.extend(stamps.peer_clock);
-        if readings.iter().any(|reading| self.state().confirms(*reading, now)) {
-            return Ok(now);
-        }
-        if !readings.is_empty() {
-            return Err(
-                "this node is the only voter, and its clock differs from that of its peers \
-                        by more than sync.clock_drift_max; check NTP"
-                    .to_owned(),
-            );
-        }
-        let GcHorizon { time, has_had_peer, .. } = stamps.totals.horizon;
-        let may_meet_peer = settings.cluster.is_some() && has_had_peer;
-        Ok(if may_meet_peer { time.max(stamps.totals.high_water).min(now) } else { now })
-    }
-
-    /// A time that has certainly been reached, even if clocks have been ahead for less than
-    /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
-    #[must_use]
-    pub fn gc_horizon(self) -> Timestamp {
-        self.store.shared.causal_state.lock().stamps.totals.horizon.time
-    }
-
-    /// Whether this node has had a session with another member, which may still be running.
-    #[must_use]
-    pub fn has_had_peer(self) -> bool {
-        self.store.shared.causal_state.lock().stamps.totals.horizon.has_had_peer
-    }
-
-    /// Whether a site whose machine shows `theirs` may take its time from this member. A peer must have
-    /// confirmed that, unless it has never had one.
-    #[must_use]
-    pub fn is_reference_for(self, theirs: Timestamp) -> bool {
-        let state @ ClockState { rules, clock, .. } = self.state();
-        if self.has_had_peer() {
-            let peer_clock = self.store.shared.causal_state.lock().stamps.peer_clock;
-            return peer_clock.is_some_and(|it| state.confirms(it, clock.now()));
-        }
-        // If a site followed a wrong jump, the timestamps would stay in the future for good. After a
-        // wrong step back, its expired values would return.
-        let now = clock.now();
-        let jump = state.jump(now, self.gc_horizon());
-        let setback = *state.before_setback.lock();
-        let setback =
-            setback.map(|it| Jump { from: it.0, expected: advanced(it, clock.instant()) });
-        let step = setback.or(jump).filter(|it| !rules.are_close(it.expected, now));
-        step.filter(|it| rules.is_plausible(it.from)).is_none_or(|Jump { from, expected }| {
-            !rules.are_close(theirs, expected) && expected.since(from) >= JUMP_PROBATION
+        Ok(Self {
+            time: time.into(),
+            stop: Step { from: known, to: time.started_at },
+            unchecked_since: meta::get(engine, meta::UNCHECKED_SINCE)?,
+            connected_until: Mutex::default(),
         })
-    }
-
-    /// The high-water mark of the hybrid logical clock: the greatest timestamp that this node has
-    /// received from a peer or may have sent to one.
-    #[must_use]
-    pub fn high_water(self) -> Timestamp {
-        self.store.shared.causal_state.lock().stamps.totals.high_water
-    }
-
-    /// How far [`Self::high_water`] is ahead of the clock, if that exceeds the drift that nodes
-    /// tolerate.
-    #[must_use]
-    pub fn high_ahead(self) -> Option<Duration> {
-        let ahead = self.high_water().since(self.store.shared.now());
-        (ahead > self.state().rules.drift_max).then_some(ahead)
     }
 }

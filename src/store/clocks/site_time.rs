@@ -12,7 +12,7 @@ use super::trust::ClockRules;
 use kvs_core::model::Timestamp;
 
 /// A site saves its time at least this often, so that it knows when it was stopped.
-pub(super) const SAVE_EVERY: Duration = Duration::from_secs(120);
+pub(crate) const SAVE_EVERY: Duration = Duration::from_secs(120);
 /// A clock that stands still without power seems to gain up to this much across a stop:
 /// [`SAVE_EVERY`], plus the time to shut down and to boot.
 const REBOOT_MAX: Duration = Duration::from_secs(300);
@@ -21,9 +21,12 @@ const LOSS_MIN: Duration = Duration::from_secs(3600);
 /// A clock that falls back further than this is taken to have been corrected.
 const LOSS_MAX: Duration = Duration::from_secs(86_400);
 
+/// A smaller difference from the hub is not worth a correction.
+pub(crate) const TOLERANCE: Duration = Duration::from_millis(50);
+
 /// How the machine's clock compared with the last hub's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct MachineError {
+pub(crate) struct MachineError {
     /// How far it was ahead, as a clock in local time is.
     pub ahead: Duration,
     /// The two clocks agreed.
@@ -32,7 +35,7 @@ pub(super) struct MachineError {
 
 impl MachineError {
     /// Compares the clocks again, and ignores noise.
-    pub(super) fn measured(self, rules: ClockRules, machine: Timestamp, hub: Timestamp) -> Self {
+    pub(crate) fn measured(self, rules: ClockRules, machine: Timestamp, hub: Timestamp) -> Self {
         Self { was_right: rules.are_close(hub, machine), ..self.ahead_by(machine.since(hub)) }
     }
 
@@ -48,14 +51,14 @@ impl MachineError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SiteTime {
     /// The time that the site goes by.
-    pub(super) started_at: Timestamp,
+    pub started_at: Timestamp,
     /// The hub's time, or else the last time of the previous process.
-    pub(super) known: Timestamp,
+    pub known: Timestamp,
     /// The last hub's time, plus all that the site has counted since. It leaves out downtime.
-    pub(super) certain: Timestamp,
-    pub(super) error: MachineError,
+    pub certain: Timestamp,
+    pub error: MachineError,
     /// Whether this process has had the time from a hub.
-    pub(super) has_met_hub: bool,
+    pub has_met_hub: bool,
 }
 
 impl SiteTime {
@@ -73,12 +76,12 @@ impl SiteTime {
     }
 
     /// The time of a site that has just read its hub's clock.
-    pub(super) fn by_hub(hub: Timestamp, error: MachineError) -> Self {
+    pub(crate) fn by_hub(hub: Timestamp, error: MachineError) -> Self {
         Self { started_at: hub, known: hub, certain: hub, error, has_met_hub: true }
     }
 
     /// The time of an offline site, given what its `machine` shows.
-    pub(super) fn by_machine(mut self, rules: ClockRules, machine: Timestamp) -> Self {
+    pub(crate) fn by_machine(mut self, rules: ClockRules, machine: Timestamp) -> Self {
         if rules.is_plausible(machine) {
             // A fast clock that is set back is less fast afterwards.
             let is_behind = rules.is_far_ahead(self.started_at, machine);
@@ -110,7 +113,7 @@ impl SiteTime {
 
     /// Whether this time includes the last downtime. A clock that has advanced across a stop either
     /// has a battery or has been set.
-    pub(super) fn is_checked(self) -> bool {
+    pub(crate) fn is_checked(self) -> bool {
         let has_advanced = self.started_at.since(self.known) > REBOOT_MAX;
         self.has_met_hub || (has_advanced && self.error.was_right)
     }
@@ -118,7 +121,7 @@ impl SiteTime {
 
 /// The lifetime of a value that this site has written.
 #[derive(Clone, Copy)]
-pub(super) struct OwnLifetime {
+pub(crate) struct OwnLifetime {
     pub set_at: Timestamp,
     pub end: Timestamp,
     /// This process has set it.
@@ -131,7 +134,7 @@ pub(super) struct OwnLifetime {
 
 /// What a correction does to a value.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Remedy {
+pub(crate) enum Remedy {
     /// Its end moves by the same step.
     Move,
     /// It is reported when it expires.
@@ -140,18 +143,18 @@ pub(super) enum Remedy {
 
 /// A step of a site's time, in a correction or across a stop.
 #[derive(Clone, Copy)]
-pub(super) struct Step {
+pub(crate) struct Step {
     pub from: Timestamp,
     pub to: Timestamp,
 }
 
 impl Step {
-    pub(super) fn moved(self, time: Timestamp) -> Timestamp {
+    pub(crate) fn moved(self, time: Timestamp) -> Timestamp {
         self.to.plus(time.since(self.from)).minus(self.from.since(time))
     }
 
     /// Decides what a correction does to a lifetime.
-    pub(super) fn remedy(self, rules: ClockRules, lifetime: OwnLifetime) -> Option<Remedy> {
+    pub(crate) fn remedy(self, rules: ClockRules, lifetime: OwnLifetime) -> Option<Remedy> {
         let Self { from, to } = self;
         // It has ended by both times. Any other has to move back with the time, or it would return.
         if lifetime.end <= from.min(to) {
@@ -167,7 +170,7 @@ impl Step {
     }
 
     /// Whether it passes the `end` of a lifetime that was not about to end anyway.
-    pub(super) fn skips(self, rules: ClockRules, end: Timestamp) -> bool {
+    pub(crate) fn skips(self, rules: ClockRules, end: Timestamp) -> bool {
         rules.is_far_ahead(end, self.from) && end <= self.to
     }
 }

@@ -25,7 +25,7 @@ pub(crate) fn advanced((shown, at): ClockReading, instant: Instant) -> Timestamp
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClockRules {
     /// `sync.clock_drift_max`.
-    pub(super) drift_max: Duration,
+    pub drift_max: Duration,
     /// The earliest plausible time.
     pub(super) earliest: Timestamp,
 }

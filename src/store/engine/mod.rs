@@ -6,6 +6,8 @@
 
 #[cfg(any(test, feature = "test-util"))]
 pub mod memory;
+mod open_error;
+pub(crate) mod pinned;
 pub mod rocks;
 
 use std::ops::ControlFlow;
@@ -15,6 +17,8 @@ use bytes::Bytes;
 
 use kvs_runtime::blocking;
 use kvs_runtime::telemetry::EngineStats;
+pub use open_error::OpenError;
+pub use pinned::Pinned;
 
 /// A separate key space, stored as a column family in RocksDB.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -4,8 +4,8 @@ use std::os::unix::fs::FileExt as _;
 use std::thread::{self, ThreadId};
 
 use super::*;
-use crate::damage::{all_keys, survey};
 use crate::engine::{Changes, RecordVisitor, ScanVisitor};
+use crate::repair::damage::{all_keys, survey};
 use crate::repair::{Kept, heal, repair};
 use kvs_core::model::{NodeId, Prefix};
 use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
@@ -332,7 +332,7 @@ async fn a_site_that_has_lost_its_identity_keeps_its_directory() {
             b"a",
             &Stored::new(header, layout::Body::Inline(body)).encode(),
         );
-        changes.delete(Family::Meta, crate::families::meta::IDENTITY.as_bytes());
+        changes.delete(Family::Meta, crate::format::meta::IDENTITY.as_bytes());
         engine.commit(&changes).unwrap();
         let clock = Clock::from_source(clock);
         repair(engine.as_ref(), &clock).unwrap();

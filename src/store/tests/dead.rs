@@ -73,7 +73,7 @@ async fn excess_tombstones_are_dropped_oldest_first_in_bounded_steps() {
     let store = &opened.store;
     let tombstone = |n| (key(&format!("{n:03}")), foreign(START - n, 1, None));
     store.sessions().apply((0..700).map(tombstone).collect()).await.unwrap();
-    let step = families::expiry::SWEEP_MAX as u64;
+    let step = crate::write::sweep::SWEEP_MAX as u64;
     assert_eq!(
         store.maintenance().sweep().await.unwrap(),
         Swept { expired: 0, dropped: step, more: true }
@@ -107,7 +107,7 @@ async fn only_lifetimes_that_this_process_saw_pass_make_room_on_its_first_day() 
     let settings = Settings { dead_bytes_max: 0, ..settings() };
     let (engine, clock) = (Arc::new(Memory::default()), Fixed::still(START, 1));
     let opened = Opened::with(engine.clone(), &clock, &settings);
-    for n in 0..2 * families::expiry::SWEEP_MAX {
+    for n in 0..2 * crate::write::sweep::SWEEP_MAX {
         opened.store.write(lasting(&format!("earlier/{n}"), b"1", seconds(5))).await.unwrap();
     }
     opened.close();

@@ -91,7 +91,7 @@ async fn keep_keeps_the_expiry_and_a_plain_put_clears_it() {
 async fn a_sweep_does_bounded_work_and_resumes() {
     on_both(|opened, clock| async move {
         let store = &opened.store;
-        let many = u64::try_from(families::expiry::SWEEP_MAX).unwrap() + 10;
+        let many = u64::try_from(crate::write::sweep::SWEEP_MAX).unwrap() + 10;
         for n in 0..many {
             store.write(lasting(&format!("k/{n}"), b"x", seconds(1))).await.unwrap();
         }

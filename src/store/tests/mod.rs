@@ -17,24 +17,27 @@ mod waiting;
 mod watch;
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use uuid::Uuid;
 
-use super::engine::Family;
 use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
-use super::families::expiry::Swept;
-use super::families::stored::{LocalFlags, Stored, Touched};
+use super::engine::{Engine, Family, OpenError};
+use super::format::stored::{LocalFlags, Stored, Touched};
 pub(super) use super::testing::{Racing, expecting, header_of, key, plain, put, write_header};
+use super::write::sweep::Swept;
 use super::*;
 use kvs_core::model::{
     Ancestry, Condition, Content, ContentType, Dot, Expected, Header, Timestamp, Version, json,
 };
-use kvs_core::model::{Receipt, Record};
-use kvs_runtime::clock::Fixed;
+use kvs_core::model::{Key, NodeId, Receipt, Record};
+use kvs_runtime::clock::{Clock, Fixed};
+use kvs_runtime::telemetry::Metrics;
 
 pub(super) const START: u64 = 1_800_000_000_000_000;
 

@@ -14,7 +14,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
-use crate::families::commits::CommitMarker;
+use crate::format::CommitMarker;
 use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Dot, Prefix};
 use kvs_core::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};

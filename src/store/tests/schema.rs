@@ -8,17 +8,17 @@ use uuid::Uuid;
 
 use super::{START, foreign};
 use crate::backup::Backup;
-use crate::families::commits::RecordSum;
-use crate::families::context::Totals;
-use crate::families::feed::StoredEpoch;
-use crate::families::log::Log;
-use crate::families::merkle::StoredLeaf;
-use crate::families::meta::Grant;
-use crate::families::reports::StoredReport;
-use crate::families::requests::Remembered;
-use crate::families::stored::{Body, Charge, LocalFlags, Stored};
+use crate::format::Grant;
+use crate::format::Log;
+use crate::format::RecordSum;
+use crate::format::Remembered;
+use crate::format::StoredEpoch;
+use crate::format::StoredLeaf;
+use crate::format::StoredReport;
+use crate::format::Totals;
+use crate::format::{Body, Charge, LocalFlags, Stored};
 use crate::identity::Identity;
-use crate::replay::RequestId;
+use crate::types::RequestId;
 use crate::{
     Answer, Causal, Change, Lifetime, LostWrite, NodeMode, Operation, OperationResult, Selection,
     StrongBatch, StrongRefusal, Task, Txn, Usage, Verdict, Write,

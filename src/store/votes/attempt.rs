@@ -8,17 +8,18 @@ use uuid::{Builder, Uuid};
 
 use super::request::{Answer, StrongBatch, StrongRequest, Task, Verdict};
 use super::state::{DedupEntry, RegisterState, RememberedVerdict, size};
+use crate::batch::Stamp;
 use crate::clocks::VoterTime;
-use crate::families::identity::Identity;
-use crate::families::records::NewValue;
-use crate::families::stored::{Body, LocalFlags, Stored};
-use crate::replay::{self, RequestId, RetryCheck};
-use crate::types::charge;
-use crate::write::decide::{self, Evaluation, InspectionLimit, Stamp};
-use crate::{
-    CURRENT_BYTES_MAX, Change, Entry, Operation, OperationResult, Shared, StorageError, Txn,
-    TxnDone, Write, WriteError,
+use crate::engine::StorageError;
+use crate::format::{Body, LocalFlags, NewValue, Stored};
+use crate::shared::Shared;
+use crate::state::Identity;
+use crate::types::error::charge;
+use crate::types::{
+    CURRENT_BYTES_MAX, Change, Entry, Operation, OperationResult, RequestId, RetryCheck, Txn,
+    TxnDone, Write, WriteError, replay,
 };
+use crate::write::decide::{self, Evaluation, InspectionLimit};
 use kvs_core::model::patch::Allowance;
 use kvs_core::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
 use kvs_core::proto::quorum::{Register, STRONG_VALUE_BYTES_MAX, VoterConfig};
@@ -51,13 +52,13 @@ pub struct NewRecords {
 }
 
 /// A state that is being changed.
-pub(super) struct RegisterAttempt<'a> {
+pub(crate) struct RegisterAttempt<'a> {
     shared: &'a Shared,
     config: &'a VoterConfig,
     register: Register,
     time: VoterTime,
-    pub(super) state: RegisterState<'a>,
-    pub(super) made: NewRecords,
+    pub state: RegisterState<'a>,
+    pub made: NewRecords,
     read_bytes: usize,
     written_bytes: usize,
 }
@@ -103,7 +104,7 @@ fn kept_for_dedup(task: &Task, answer: &Answer) -> Option<(Verdict, Option<Versi
 }
 
 impl<'a> RegisterAttempt<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         shared: &'a Shared,
         config: &'a VoterConfig,
         register: Register,
@@ -119,7 +120,7 @@ impl<'a> RegisterAttempt<'a> {
 
     /// Removes what has had its time. Expiry is a delete, or a proposer with a slower clock would
     /// revive the value.
-    pub(super) fn sweep(&mut self) -> Result<(), StorageError> {
+    pub(crate) fn sweep(&mut self) -> Result<(), StorageError> {
         let now = self.time.earliest;
         if self.state.head.ends.is_some_and(|ends| ends <= now) {
             let rules = self.shared.clocks.rules;
@@ -139,7 +140,7 @@ impl<'a> RegisterAttempt<'a> {
 
     /// Writes `value` again as a new version with the same uuid, or else a tombstone. `old` is what
     /// the state has.
-    pub(super) fn rewrite(&mut self, key: &Key, old: Option<&Record>, value: Option<&Record>) {
+    pub(crate) fn rewrite(&mut self, key: &Key, old: Option<&Record>, value: Option<&Record>) {
         let stamp = self.stamp(value.map(|it| it.header.version.uuid), self.shared.identity.node);
         let replaced = value.or(old).map(stored);
         let mut record = Record {
@@ -159,7 +160,7 @@ impl<'a> RegisterAttempt<'a> {
 
     /// Decides a batch. A request without an answer has had no effect, and no other copy of the batch
     /// can give it one once this attempt is chosen.
-    pub(super) fn run(&mut self, batch: &StrongBatch) -> Result<Vec<Option<Answer>>, StorageError> {
+    pub(crate) fn run(&mut self, batch: &StrongBatch) -> Result<Vec<Option<Answer>>, StorageError> {
         let has_writes = batch.requests.iter().any(|request| request.task.is_write());
         let dedup = if has_writes { self.state.dedup(batch.voter)? } else { None };
         let mut answers = vec![None; batch.requests.len()];

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
+use crate::types::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::patch::PatchError;
 use kvs_core::model::{Header, Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
 use kvs_core::proto::quorum::{ConfigId, VoterConfig};
@@ -131,7 +131,7 @@ pub enum StrongRefusal {
 
 impl Task {
     /// The changes that it may make, with their keys.
-    pub(super) fn changes(&self) -> Vec<(&Key, &Change)> {
+    pub(crate) fn changes(&self) -> Vec<(&Key, &Change)> {
         match self {
             Self::Write(write) => vec![(&write.key, &write.change)],
             Self::Txn(txn) => writes(&txn.success).chain(writes(&txn.failure)).collect(),
@@ -211,7 +211,7 @@ impl StrongBatch {
         })
     }
 
-    pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
+    pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
         self.requests.iter().flat_map(|request| request.task.changes()).map(|(_, change)| change)
     }
 }

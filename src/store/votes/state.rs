@@ -16,9 +16,10 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::request::{Selection, Verdict};
-use crate::engine::Engine;
-use crate::families::votes::{Rows, visit_rows};
-use crate::{Entry, Shared, StorageError, checked_key};
+use crate::engine::{Engine, StorageError};
+use crate::format::votes::{read_row, read_rows, still_has, visit_rows};
+use crate::format::{Rows, checked_key};
+use crate::types::Entry;
 use kvs_core::model::{Content, Key, NodeId, Prefix, Record, Timestamp, Version};
 use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, VoterConfig};
 use kvs_core::proto::wire::{self, record_bytes};
@@ -60,8 +61,8 @@ pub(super) struct RememberedVerdict {
     pub(super) verdict: Verdict,
 }
 
-pub(super) struct RegisterState<'a> {
-    shared: &'a Shared,
+pub(crate) struct RegisterState<'a> {
+    engine: &'a dyn Engine,
     register: Register,
     /// The ballot of this node's vote, which has the rows that are not in `changed`. `None` if
     /// `changed` is the whole state.
@@ -127,22 +128,22 @@ pub fn visit_votes(
 impl<'a> RegisterState<'a> {
     /// The state that this node has accepted with `ballot`. What is read from it only counts if it
     /// [is still there](Self::is_intact) afterwards.
-    pub(super) fn own(
-        shared: &'a Shared,
+    pub(crate) fn own(
+        engine: &'a dyn Engine,
         register: Register,
         ballot: Option<Ballot>,
         head: Head,
     ) -> Self {
-        Self { shared, register, base: ballot, head, changed: BTreeMap::new() }
+        Self { engine, register, base: ballot, head, changed: BTreeMap::new() }
     }
 
-    pub(super) fn whole(shared: &'a Shared, register: Register, state: Proposal) -> Self {
+    pub(crate) fn whole(engine: &'a dyn Engine, register: Register, state: Proposal) -> Self {
         let changed = state.rows.into_iter().collect();
-        Self { shared, register, base: None, head: state.head, changed }
+        Self { engine, register, base: None, head: state.head, changed }
     }
 
-    pub(super) fn is_intact(&self) -> Result<bool, StorageError> {
-        self.base.map_or(Ok(true), |ballot| self.shared.still_has(self.register, ballot))
+    pub(crate) fn is_intact(&self) -> Result<bool, StorageError> {
+        self.base.map_or(Ok(true), |ballot| still_has(self.engine, self.register, ballot))
     }
 
     /// Fails unless there is room for more writes, which only a faulty voter can prevent.
@@ -154,7 +155,7 @@ impl<'a> RegisterState<'a> {
         Ok(())
     }
 
-    pub(super) fn propose(mut self, ballot: Ballot) -> Proposal {
+    pub(crate) fn propose(mut self, ballot: Ballot) -> Proposal {
         if self.base.is_none() {
             self.changed.retain(|_, value| value.is_some());
         }
@@ -165,7 +166,7 @@ impl<'a> RegisterState<'a> {
     fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StorageError> {
         let row = match self.changed.get(name) {
             Some(changed) => changed.clone(),
-            None if self.base.is_some() => self.shared.row(self.register, name)?,
+            None if self.base.is_some() => read_row(self.engine, self.register, name)?,
             None => None,
         };
         row.map(|row| decode(name, &row)).transpose()
@@ -173,7 +174,7 @@ impl<'a> RegisterState<'a> {
 
     fn starting(&self, prefix: &str) -> Result<Rows, StorageError> {
         let mut rows = if self.base.is_some() {
-            self.shared.rows(self.register, prefix)?
+            read_rows(self.engine, self.register, prefix)?
         } else {
             Rows::new()
         };
@@ -215,7 +216,7 @@ impl<'a> RegisterState<'a> {
         Ok(values)
     }
 
-    pub(super) fn select(&self, selection: &Selection) -> Result<Vec<(Key, Record)>, StorageError> {
+    pub(crate) fn select(&self, selection: &Selection) -> Result<Vec<(Key, Record)>, StorageError> {
         let find = |key: &Key| Ok(self.value(key)?.map(|it| (key.clone(), it)));
         match selection {
             Selection::Key(key) => find(key).map(Vec::from_iter),
@@ -241,7 +242,7 @@ impl<'a> RegisterState<'a> {
     }
 
     /// Removes everything but the remembered uuids.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         debug_assert!(self.base.is_none(), "only a whole state can be cleared");
         self.changed.retain(|name, _| name.starts_with(UUID));
         self.head = Head { last: None, bytes: 0, ends: None, ..self.head };
@@ -256,7 +257,7 @@ impl<'a> RegisterState<'a> {
     }
 
     /// Drops the dedup entries of the nodes whose batches are no longer valid.
-    pub(super) fn drop_dedup_entries(&mut self, config: &VoterConfig) -> Result<(), StorageError> {
+    pub(crate) fn drop_dedup_entries(&mut self, config: &VoterConfig) -> Result<(), StorageError> {
         let voters = config.voters.iter().chain(&config.previous);
         let kept: Vec<_> = voters.map(|voter| dedup_name(voter.id)).collect();
         let stale = self.starting(DEDUP)?.into_keys().filter(|name| !kept.contains(name));
@@ -281,7 +282,7 @@ impl<'a> RegisterState<'a> {
     }
 
     /// Whether [`Self::forget`] has work to do.
-    pub(super) fn is_forgetting_due(head: &Head, now: Timestamp) -> bool {
+    pub(crate) fn is_forgetting_due(head: &Head, now: Timestamp) -> bool {
         let is_old = |since| now.since(since) > REMEMBERED_FOR + REMEMBERED_FOR / SLACK;
         head.remembered > REMEMBERED_MAX + REMEMBERED_MAX / u64::from(SLACK)
             || head.remembered_since.is_some_and(is_old)
@@ -310,7 +311,7 @@ impl<'a> RegisterState<'a> {
         Ok(())
     }
 
-    pub(super) fn next_config(&self) -> Result<Option<VoterConfig>, StorageError> {
+    pub(crate) fn next_config(&self) -> Result<Option<VoterConfig>, StorageError> {
         self.get(NEXT_CONFIG)
     }
 

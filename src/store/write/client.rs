@@ -5,45 +5,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use uuid::Uuid;
 
-use super::decide::{self, Evaluation, InspectionLimit, Stamp};
-use crate::families::records::{Draft, NewValue};
-use crate::families::stored::{Body, LocalFlags, Stored};
-use crate::families::{WriteBatch, history, requests};
-use crate::replay::{RequestId, RetryCheck};
-use crate::types::charge;
-use crate::{
-    Change, Entry, Operation, OperationResult, StorageError, Txn, TxnDone, Write, WriteError,
+use super::decide::{Evaluation, InspectionLimit};
+use super::{decide, retries};
+use crate::batch::WriteBatch;
+use crate::engine::StorageError;
+use crate::format::{Body, Draft, NewValue, Stored, history};
+use crate::types::error::charge;
+use crate::types::{
+    Change, Entry, Operation, OperationResult, RequestId, RetryCheck, Txn, TxnDone, Write,
+    WriteError,
 };
 use kvs_core::model::{Condition, Content, Header, Key, Receipt};
-
-impl WriteBatch<'_> {
-    /// Calls `Shared::admit` with the mode as of this batch.
-    pub(crate) fn admit<'c>(
-        &self,
-        changes: impl IntoIterator<Item = &'c Change>,
-    ) -> Result<(), WriteError> {
-        self.shared.admit(self.pending.cached_meta.mode, changes)
-    }
-
-    /// Returns the stamp for the next local write, generating a uuid if none is given.
-    pub(crate) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
-        Stamp {
-            now: self.now,
-            write_time: self.write_time(),
-            uptime: self.uptime,
-            high_water: self.pending.stamps.totals.high_water,
-            rules: self.shared.clocks.rules,
-            may_share: self.may_share(),
-            is_behind: self.is_clock_behind(),
-            identity: self.shared.identity,
-            uuid: uuid.unwrap_or_else(|| self.shared.clock.uuid()),
-            dot: self.next_dot(),
-            flags: LocalFlags { named: uuid.is_some(), in_txn, ..LocalFlags::default() },
-        }
-    }
-}
 
 /// Executes a write. Returns `None` if its precomputed comparisons are stale.
 pub(super) fn write(
@@ -53,8 +26,8 @@ pub(super) fn write(
     budget: &mut InspectionLimit<'_>,
 ) -> Result<Option<Receipt>, WriteError> {
     let Write { key, change, conditions, .. } = write;
-    if let RetryCheck::Retry(response) = requests::check_retry(batch, id, Some(key), [change])? {
-        return requests::replay_write(batch, response, key).map(Some);
+    if let RetryCheck::Retry(response) = retries::check_retry(batch, id, Some(key), [change])? {
+        return retries::replay_write(batch, response, key).map(Some);
     }
     let compares = conditions.iter().any(|condition| budget.needs_value(condition));
     let current = load(batch, key, |live| compares || change.needs_value(&live.header))?;
@@ -74,7 +47,7 @@ pub(super) fn write(
     let replaced = current.as_deref().filter(|old| old.is_live(batch.now)).map(|old| &old.header);
     let receipt = Receipt::new(&draft.header, replaced, patched_value(change, &draft));
     if let Some(id) = id {
-        requests::remember_write(batch, id, key, receipt.clone(), &draft.header.content);
+        retries::remember_write(batch, id, key, receipt.clone(), &draft.header.content);
     }
     batch.put_local(key, draft, write.kind());
     Ok(Some(receipt))
@@ -87,8 +60,8 @@ pub(super) fn txn(
     id: Option<&RequestId>,
     budget: &mut InspectionLimit<'_>,
 ) -> Result<Option<TxnDone>, WriteError> {
-    if let RetryCheck::Retry(response) = requests::check_retry(batch, id, None, txn.changes())? {
-        return requests::replay_txn(batch, response, txn).map(Some);
+    if let RetryCheck::Retry(response) = retries::check_retry(batch, id, None, txn.changes())? {
+        return retries::replay_txn(batch, response, txn).map(Some);
     }
     let mut failed = Vec::new();
     for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
@@ -115,7 +88,7 @@ pub(super) fn txn(
         assert!(!drafts.contains_key(key), "{key} is written twice in one transaction");
         if let Some(id) = id {
             // The transaction is new, so another request has written the key with this uuid.
-            if requests::remembers(&mut batch.overlay, id, Some(key))? {
+            if retries::remembers(&mut batch.overlay, id, Some(key))? {
                 return Err(WriteError::OtherRequest);
             }
             reject_stored_uuid(batch, key, id)?;
@@ -162,7 +135,7 @@ pub(super) fn txn(
     }
     let done = TxnDone { failed, results };
     if let Some(id) = id {
-        requests::remember_txn(batch, id, order.iter().map(|(key, _)| *key), done.clone());
+        retries::remember_txn(batch, id, order.iter().map(|(key, _)| *key), done.clone());
     }
     Ok(Some(done))
 }
@@ -266,45 +239,13 @@ fn may_be_in_history(batch: &WriteBatch<'_>, current: &Stored, id: &RequestId) -
     }
     // If every revision was written here, a request that wrote one would have been recognized.
     let is_only_writer = dot.actor == batch.next_dot().actor && ancestry.dots().is_empty();
-    !is_only_writer || requests::has_forgotten(batch)
+    !is_only_writer || retries::has_forgotten(batch)
 }
 
 fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {
     match (change, &draft.value) {
         (Change::Patch(_), NewValue::Bytes(body)) => Some(body.clone()),
         _ => None,
-    }
-}
-
-impl Change {
-    /// Its name in the audit log.
-    fn kind(&self) -> &'static str {
-        match self {
-            Self::Put { .. } => "put",
-            Self::Delete => "delete",
-            Self::Patch(_) => "patch",
-            Self::Touch(_) => "touch",
-        }
-    }
-}
-
-impl Txn {
-    /// Returns the keys that it has written, each with its name in the audit log.
-    pub(crate) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
-        let operations = self.branch(&done.failed);
-        let written = operations.iter().zip(&done.results).filter_map(|step| match step {
-            (Operation::Get(_), _) | (_, OperationResult::Deleted(false)) => None,
-            (Operation::Write(key, change), _) => Some((change.kind(), key.clone())),
-        });
-        written.collect()
-    }
-}
-
-impl Write {
-    /// Its name in the audit log.
-    pub(crate) fn kind(&self) -> &'static str {
-        let is_swap = self.conditions.iter().any(|c| matches!(c, Condition::Expect(_)));
-        if is_swap && !matches!(self.change, Change::Delete) { "swap" } else { self.change.kind() }
     }
 }
 

@@ -1,76 +1,19 @@
 //! The pure decision: given a key's current record, a request and the time, return the new record
 //! or a rejection. Nothing in this file touches storage or reads a clock.
 
-use std::time::Duration;
-
 use bytes::Bytes;
-use uuid::Uuid;
 
-use crate::clocks::trust::ClockRules;
-use crate::families::identity::Identity;
-use crate::families::records::{Draft, NewValue};
-use crate::families::stored::{LocalFlags, Stored};
-use crate::{Change, Entry, Lifetime, PatchChange, Write, WriteError};
+use crate::batch::Stamp;
+use crate::format::{Draft, NewValue, Stored};
+use crate::types::{Change, Entry, Lifetime, PatchChange, Write, WriteError};
 use kvs_core::model::condition::Current;
 use kvs_core::model::patch::{Allowance, Patch, PatchError};
 use kvs_core::model::record::RecordHash;
-use kvs_core::model::{Ancestry, Condition, Content, ContentType, Dot, Header, Timestamp, Version};
+use kvs_core::model::{Condition, Content, ContentType};
 
 /// How much JSON the writer scans for one request's patches: about a millisecond of work. Patching
 /// small values in the writer means that concurrent increments never have to retry.
 const WRITER_WORK_BYTES: usize = 256 << 10;
-
-/// The current time, and everything else that goes into a new version.
-#[derive(Clone, Copy)]
-pub(crate) struct Stamp {
-    /// The time that determines whether a value has expired.
-    pub now: Timestamp,
-    /// The time of the write. It equals `now` unless the clock is obviously wrong.
-    pub write_time: Timestamp,
-    /// How long the process has been running, by the monotonic clock.
-    pub uptime: Duration,
-    pub high_water: Timestamp,
-    pub rules: ClockRules,
-    /// Whether the write may be sent to peers as it is.
-    pub may_share: bool,
-    /// Whether the clock is known to be behind.
-    pub is_behind: bool,
-    pub identity: Identity,
-    pub dot: Dot,
-    pub uuid: Uuid,
-    pub flags: LocalFlags,
-}
-
-impl Stamp {
-    /// Builds the header of a write that replaces `current`.
-    pub(crate) fn header(
-        &self,
-        current: Option<&Stored>,
-        content: Content,
-        expires_at: Option<Timestamp>,
-    ) -> Header {
-        let Identity { node, joined_at, .. } = self.identity;
-        let old = current.map(|stored| &stored.header);
-        let replaced = old.map(|old| old.version.timestamp);
-        let timestamp = self.rules.next_timestamp(self.write_time, replaced, self.high_water);
-        Header {
-            version: Version { timestamp, origin_joined_at: joined_at, uuid: self.uuid },
-            dot: self.dot,
-            origin: node,
-            parent: old.map(|old| old.version.uuid),
-            ancestry: Ancestry::after(old, self.dot),
-            expires_at,
-            content,
-        }
-    }
-
-    pub(crate) fn draft(&self, header: Header, value: NewValue) -> Draft {
-        // A timestamp directly after the high-water mark does not depend on the clock.
-        let unconfirmed = !self.may_share && header.version.timestamp > self.high_water.next();
-        let written_after = unconfirmed.then_some(self.uptime);
-        Draft { header, value, flags: LocalFlags { unconfirmed, written_after, ..self.flags } }
-    }
-}
 
 /// The result of evaluating a condition ahead of time, outside the writer.
 #[derive(Clone, Copy, Debug)]
@@ -188,7 +131,7 @@ pub(crate) fn evaluate(
 }
 
 /// Like [`decide`], for a change without conditions.
-pub(crate) fn apply(
+pub(super) fn apply(
     current: Option<&Stored>,
     change: &Change,
     stamp: &Stamp,

@@ -8,10 +8,9 @@ use tokio::time::Instant;
 
 use super::client;
 use super::decide::{Comparison, InspectionLimit};
-use crate::audit::Author;
-use crate::families::{CommitError, WriteBatch};
-use crate::replay::RequestId;
-use crate::{Store, Txn, TxnDone, Write, WriteError};
+use crate::batch::{CommitError, WriteBatch};
+use crate::state::Author;
+use crate::types::{RequestId, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::{Condition, Key, Receipt};
 
 pub(crate) type ResultSender<T> = oneshot::Sender<Result<T, WriteError>>;
@@ -117,7 +116,7 @@ impl ClientRequest {
     }
 }
 
-fn respond<T: Send + 'static>(
+pub(crate) fn respond<T: Send + 'static>(
     kind: Option<&'static str>,
     reply: ResultSender<T>,
     result: Result<T, WriteError>,
@@ -137,34 +136,4 @@ fn respond<T: Send + 'static>(
         }
         let _ = reply.send(result);
     })
-}
-
-impl Store {
-    /// Runs `work` in the writer and returns its result once its changes are durable and published.
-    /// If `kind` is set, the job is counted in the writes metric under that label.
-    pub(crate) async fn run<T: Send + 'static>(
-        &self,
-        kind: Option<&'static str>,
-        work: impl FnOnce(&mut WriteBatch<'_>) -> Result<T, WriteError> + Send + 'static,
-    ) -> Result<T, WriteError> {
-        let (reply, response) = oneshot::channel();
-        let author = self.author.clone();
-        let job = Job::Run(Box::new(move |batch| match batch {
-            Ok(batch) => {
-                batch.author = author;
-                Some(respond(kind, reply, work(batch)))
-            }
-            Err(why) => {
-                let _ = reply.send(Err(why));
-                None
-            }
-        }));
-        self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
-        response.await.map_err(writer_failed)?
-    }
-}
-
-/// The writer replies to every job unless it panics.
-pub(crate) fn writer_failed(_: oneshot::error::RecvError) -> WriteError {
-    WriteError::OutcomeUnknown("the writer has failed".to_owned())
 }

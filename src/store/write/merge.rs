@@ -11,15 +11,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::prefetch::Prefetch;
-use crate::families::WriteBatch;
-use crate::families::feed::Cause;
-use crate::families::records::{Draft, NewValue, has_value};
-use crate::families::stored::{LocalFlags, Stored};
-use crate::session::UnionLimits;
-use crate::{Applied, Causal, Shared, StorageError, Store, WriteError};
-use kvs_core::model::ancestry::Causality;
-use kvs_core::model::{Content, Dot, Header, Key, Record, SiteNumber};
+use crate::batch::WriteBatch;
+use crate::batch::reports::is_same_write;
+use crate::engine::StorageError;
+use crate::format::records::has_value;
+use crate::format::{Cause, NewValue, Stored};
+use crate::state::UnionLimits;
+use crate::types::{Applied, Causal, WriteError};
+use kvs_core::model::{Content, Dot, Header, Key, Record};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::wire::HeaderOnly;
 
@@ -65,85 +64,6 @@ enum MergeOutcome {
 
 /// A peer's header, and its value if that was sent too.
 type Sent = (Header, Option<Bytes>);
-
-impl WriteBatch<'_> {
-    /// Stores another node's record. With `causal`, the `current` one is reported as lost.
-    pub(crate) fn replace(
-        &mut self,
-        key: &Key,
-        current: Option<&Stored>,
-        (header, value): (Header, NewValue),
-        causal: Option<Causal>,
-        cause: Cause,
-    ) {
-        let mut flags = LocalFlags { named: true, ..LocalFlags::default() };
-        if let Some(old) = current {
-            flags.replaced_same_timestamp =
-                old.header.version.timestamp == header.version.timestamp;
-            if let Some(causal) = causal {
-                self.report(key, old, Some(&header), causal);
-            }
-        }
-        self.put(key, Draft { header, value, flags }, cause);
-    }
-
-    /// Whether this node has to report it if the write is lost.
-    pub(crate) fn is_at_stake(&self, write: &Header) -> bool {
-        self.is_local(write) && write.expires_at.is_none_or(|at| at > self.now)
-    }
-
-    /// Returns how `lost` relates to `winner`, or `None` if replacing it needs no report.
-    /// `is_unseen` says that the sender is known not to have seen `lost`.
-    pub(crate) fn conflict(
-        &self,
-        lost: &Header,
-        winner: &Header,
-        is_unseen: bool,
-    ) -> Option<Causal> {
-        if is_same_write(lost, winner) || !self.is_at_stake(lost) {
-            return None;
-        }
-        // Ancestors are forgotten when there are too many, and when a key is written again after its
-        // tombstone was dropped.
-        let apart = winner.version.timestamp.since(lost.version.timestamp);
-        let may_forget = winner.ancestry.is_full() || apart >= self.shared.settings.tombstones_kept;
-        match winner.causality(lost) {
-            Causality::Descends => None,
-            Causality::Unrelated if may_forget && !is_unseen => Some(Causal::Unknown),
-            Causality::Unrelated | Causality::Forked => Some(Causal::Concurrent),
-        }
-    }
-
-    /// Whether this node made the write, under its current id or an earlier one.
-    pub(crate) fn is_local(&self, write: &Header) -> bool {
-        // A site is also the origin of the strong writes that the voters have made for it.
-        let is_by_voters = self.shared.is_site() && SiteNumber::of_actor(write.dot.actor).is_none();
-        let Shared { identity, former_ids, .. } = self.shared;
-        !is_by_voters && (write.origin == identity.node || former_ids.contains(&write.origin))
-    }
-}
-
-/// A request that was sent to two nodes counts as one write.
-fn is_same_write(a: &Header, b: &Header) -> bool {
-    a.version.uuid == b.version.uuid && a.content == b.content
-}
-
-impl Store {
-    /// Runs [`merge`] in the writer.
-    pub(crate) async fn merge(
-        &self,
-        records: Vec<(Key, Record)>,
-        headers: Vec<HeaderOnly>,
-        via: Via,
-    ) -> Result<Applied, WriteError> {
-        let reads = || {
-            let keys = records.iter().map(|(key, _)| key);
-            Prefetch::of_merge(keys.chain(headers.iter().map(|(key, _)| key)))
-        };
-        self.prefetch(reads).await;
-        self.run(Some("merge"), move |batch| merge(batch, records, headers, &via)).await
-    }
-}
 
 pub(crate) fn merge(
     batch: &mut WriteBatch<'_>,
@@ -302,7 +222,8 @@ fn take(
     };
     batch.pending.let_go += u64::from(causal == Some(Causal::LetGo));
     if key.is_strong() {
-        batch.shared.sync.note_arrival(header.dot, via);
+        let own = if let Via::Session { limits, .. } = via { Some(limits) } else { None };
+        batch.shared.sync.note_arrival(header.dot, own);
     }
     // Only a client's writes are pushed.
     let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };

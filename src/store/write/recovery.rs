@@ -4,7 +4,7 @@
 //! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
 //! disk, they become visible after recovery, and the next sync session replicates them.
 //!
-//! If the failure was caused by [damage](crate::damage), the database is repaired first. If the
+//! If the failure was caused by [damage](crate::repair::damage), the database is repaired first. If the
 //! repair would lose records, a member first waits for a peer to fetch them from, because it cannot
 //! serve between the repair and that sync.
 
@@ -15,16 +15,13 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::time::Instant;
 
 use super::writer::Writer;
-use crate::disk::CHECK_EVERY;
-use crate::engine::Family;
-use crate::families::context::CausalState;
-use crate::families::feed::Window;
-use crate::families::identity::Identity;
-use crate::families::merkle::SavedTree;
-use crate::families::{CachedMeta, CommitError, meta};
-use crate::read::merkle::Tree;
+use crate::batch::CommitError;
+use crate::engine::{Family, StorageError};
+use crate::format::meta;
 use crate::repair::{Kept, heal};
-use crate::{StorageError, WriteError};
+use crate::state::disk::CHECK_EVERY;
+use crate::state::{CachedMeta, CausalState, Identity, SavedTree, Tree, Window};
+use crate::types::WriteError;
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
 const BROADCAST_MAX: usize = 1024;
@@ -190,7 +187,7 @@ impl Writer {
         let causal_state = CausalState::load(engine)?;
         let published = std::mem::replace(&mut *shared.feed.window(), window).latest();
         // Without a broadcast, readers would not notice these changes until the next write.
-        let recovered = shared.read_feed(published, BROADCAST_MAX)?;
+        let recovered = shared.feed.read(engine, published, BROADCAST_MAX)?;
         let root = tree.root(engine);
         *shared.tree.write() = tree;
         *shared.root.lock() = root;

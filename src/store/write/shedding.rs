@@ -4,7 +4,6 @@
 //! time out. See B. Maurer, "Fail at Scale", ACM Queue 13(8), 2015, and RFC 8289 (controlled
 //! delay).
 
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -20,9 +19,6 @@ const LONG: Duration = Duration::from_millis(25);
 /// The longest acceptable queueing time under overload. The last batch's duration applies if it is
 /// longer, because a slow disk delays everyone regardless of load.
 const WAIT_MAX: Duration = Duration::from_millis(5);
-/// After shedding load, new writes are rejected up front for this long. Otherwise the node would
-/// stay saturated and requests would simply queue in front of it.
-const COOLDOWN: Duration = Duration::from_millis(60);
 
 /// Distinguishes sustained overload from a burst.
 #[derive(Debug, Default)]
@@ -83,7 +79,7 @@ impl WriteShedder {
     }
 
     /// Records how many jobs a batch took and how many it left queued. Returns whether to start a
-    /// [`Cooldown`].
+    /// `Cooldown`.
     pub(super) fn end_batch(
         &mut self,
         (taken, left): (usize, usize),
@@ -97,33 +93,10 @@ impl WriteShedder {
     }
 }
 
-/// A period during which new writes are rejected immediately.
-#[derive(Debug)]
-pub(crate) struct Cooldown {
-    opened_at: Instant,
-    /// When it ends, in microseconds after `opened_at`.
-    end_us: AtomicU64,
-}
-
-impl Cooldown {
-    pub(crate) fn new(now: Instant) -> Self {
-        Self { opened_at: now, end_us: AtomicU64::new(0) }
-    }
-
-    pub(super) fn begin(&self, now: Instant) {
-        let end = (now + COOLDOWN - self.opened_at).as_micros();
-        self.end_us.store(u64::try_from(end).unwrap_or(u64::MAX), Ordering::Relaxed);
-    }
-
-    pub(crate) fn is_active(&self, now: Instant) -> bool {
-        let end_us = self.end_us.load(Ordering::Relaxed);
-        (now - self.opened_at).as_micros() < u128::from(end_us)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::admission::{COOLDOWN, Cooldown};
     use kvs_runtime::clock::Clock;
 
     /// Simulates a 100 ms batch, then returns whether a write queued for `waited` ms is rejected.

@@ -19,12 +19,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
-use super::client;
 use super::decide::{Comparison, Evaluation, InspectionLimit};
 use super::job::{Action, ClientRequest, HeldResponse, Job, Ticket};
-use crate::families::{WriteBatch, requests};
-use crate::replay::hash_of;
-use crate::{CURRENT_BYTES_MAX, Store, WriteError};
+use super::{client, retries};
+use crate::batch::WriteBatch;
+use crate::types::replay::hash_of;
+use crate::types::{CURRENT_BYTES_MAX, WriteError};
 use kvs_core::model::{Condition, Expected, Key};
 
 /// How much the writer works on the requests that one job wakes, in bytes of JSON to compare.
@@ -44,7 +44,7 @@ pub struct Wait {
 }
 
 /// The caller's side of a waiting request. Dropping it cancels the request.
-pub(super) struct Waiter {
+pub(crate) struct Waiter {
     jobs: mpsc::Sender<Job>,
     wait: Wait,
     pub ticket: Arc<Ticket>,
@@ -53,16 +53,20 @@ pub(super) struct Waiter {
 }
 
 impl Waiter {
-    pub(super) fn new(store: &Store, wait: Wait, conditions: Vec<(Key, Condition)>) -> Self {
+    pub(crate) fn new(
+        jobs: mpsc::Sender<Job>,
+        wait: Wait,
+        conditions: Vec<(Key, Condition)>,
+    ) -> Self {
         static TICKETS: AtomicU64 = AtomicU64::new(0);
         let number = TICKETS.fetch_add(1, Ordering::Relaxed);
         let class = hash_of("kvs 2026-12 conditions v1", &conditions);
         let ticket = Arc::new(Ticket { number, conditions, class });
-        Self { jobs: store.jobs.clone(), wait, ticket, is_over: false, is_submitted: false }
+        Self { jobs, wait, ticket, is_over: false, is_submitted: false }
     }
 
     /// Waits for the writer's response, and tells the writer when the wait ends.
-    pub(super) async fn receive<T>(
+    pub(crate) async fn receive<T>(
         &mut self,
         mut response: oneshot::Receiver<T>,
     ) -> Result<T, RecvError> {
@@ -304,7 +308,7 @@ fn judge_new(
     // Its values have been compared already, and the rest is bounded by the size of one request.
     let mut bytes_left = usize::MAX;
     match &request.id {
-        Some(id) if requests::remembers(&mut batch.overlay, id, key)? => Ok(WaitVerdict::Decide),
+        Some(id) if retries::remembers(&mut batch.overlay, id, key)? => Ok(WaitVerdict::Decide),
         _ => judge(batch, ticket, request.comparisons.as_deref(), &mut bytes_left),
     }
 }

@@ -17,9 +17,11 @@ use tokio::time::Instant;
 use super::job::{HeldResponse, Job};
 use super::shedding::WriteShedder;
 use super::waiting::Parked;
-use crate::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
-use crate::families::{CommitError, Pending, WriteBatch};
-use crate::{Obstacle, Shared, StorageError, WriteError};
+use crate::batch::{CommitError, Pending, WriteBatch};
+use crate::engine::StorageError;
+use crate::shared::Shared;
+use crate::state::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
+use crate::types::{Obstacle, WriteError};
 use kvs_runtime::blocking;
 
 /// A batch stops taking jobs once it has read and written this many bytes.
@@ -135,8 +137,7 @@ impl Writer {
         let until = self.shared.clock.instant() + SAVE_TIME_MAX;
         while self.shared.should_save_tree(0) && self.shared.clock.instant() < until {
             let committed = self.commit(Job::Run(Box::new(|batch| {
-                let batch = batch.ok()?;
-                batch.pending.spans.save_spans(batch.shared, &mut batch.overlay);
+                batch.ok()?.save_spans();
                 None
             })));
             if committed.is_err() || self.publish(committed).is_err() {
@@ -233,7 +234,9 @@ impl Writer {
         let shared = Arc::clone(&self.shared);
         batch.correction.inspect(|it| shared.clocks.publish(*it));
         shared.publish_cached_meta(&batch.cached_meta);
-        let indexed = shared.votes.publish(shared.engine.as_ref(), &mut batch);
+        let votes = std::mem::take(&mut batch.quorum);
+        let indexed =
+            shared.votes.publish(shared.engine.as_ref(), votes, batch.deleted_strong_keys());
         for causal in &batch.reported {
             shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
         }
@@ -251,8 +254,8 @@ impl Writer {
         shared.scans.lock().end_change();
         // This must happen under the locks: a session must never see sums that are older than its
         // copy of the context.
-        shared.causal_state.lock().publish(&batch);
-        shared.feed.window().publish(&batch);
+        batch.publish_context(&mut shared.causal_state.lock());
+        shared.feed.window().publish(batch.feed_log, &batch.feed_blocks);
         shared.saved_tree.lock().publish(&mut batch.spans);
         shared.feed.broadcast(batch.feed);
         drop(root);

@@ -7,8 +7,8 @@ use rocksdb::OptimisticTransactionDB;
 
 use super::dir;
 use super::replace::DatabasePlace;
-use crate::StorageError;
-use crate::pinned::Pinned;
+use crate::engine::StorageError;
+use crate::engine::pinned::Pinned;
 
 /// A database that shares its files with the node's. It stays until it is removed.
 #[derive(Debug)]

@@ -8,7 +8,7 @@ use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
 use super::open::{BLOB_FAMILIES, BUFFERED_MARKERS_MAX};
 use super::{Database, Rocks, dir};
-use crate::StorageError;
+use crate::engine::StorageError;
 use crate::engine::{Engine as _, Family};
 
 /// Roughly how much table data is compacted between checks for cancellation.

@@ -11,7 +11,7 @@ use rustix::fs::{Advice, fadvise};
 use rustix::io::Errno;
 
 use super::StorageError;
-use crate::pinned::unpin;
+use crate::engine::pinned::unpin;
 
 const PROBE_FILE: &str = "room";
 /// Every RocksDB database has this file.

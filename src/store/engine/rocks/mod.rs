@@ -29,12 +29,12 @@ use rocksdb::{
 };
 use tempfile::TempDir;
 
+use crate::engine::OpenError;
+use crate::engine::pinned::{Pinned, unpin};
 use crate::engine::{
     Changes, Engine, Family, Fill, KeyFilter, LAST_COMMIT, RecordVisitor, ScanStep, ScanVisitor,
     StorageError, would_block,
 };
-use crate::identity::OpenError;
-use crate::pinned::{Pinned, unpin};
 pub use checkpoint::Checkpoint;
 use kvs_runtime::blocking;
 use kvs_runtime::clock::Clock;

@@ -17,8 +17,8 @@ use super::latency::Latency;
 use super::replace::DatabasePlace;
 use super::tail::Tail;
 use super::{Database, OpenedDirectory, Rocks, dir, log_format};
+use crate::engine::pinned::unpin;
 use crate::engine::{Family, StorageError};
-use crate::pinned::unpin;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::EngineStats;
 

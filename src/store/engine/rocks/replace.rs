@@ -11,8 +11,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use super::{OpenedDirectory, Rocks, RocksSettings, dir};
+use crate::engine::pinned::Pinned;
 use crate::engine::{Engine as _, Fill, StorageError};
-use crate::pinned::Pinned;
 
 /// Room for the logs and compactions of the new database.
 const SPARE_BYTES: u64 = 16 << 20;

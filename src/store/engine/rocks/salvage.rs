@@ -14,8 +14,8 @@ use bytes::Bytes;
 use rocksdb::{DB, DBRecoveryMode, Options, ReadOptions};
 
 use super::{Database, Rocks, dir, log_format};
+use crate::engine::pinned::Pinned;
 use crate::engine::{Changes, Engine, Family, KeyFilter, ScanVisitor, StorageError};
-use crate::pinned::Pinned;
 
 /// A new database uses fewer file numbers than this.
 const FIRST_FILE_NUMBERS: u64 = 1000;

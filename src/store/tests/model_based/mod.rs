@@ -19,9 +19,9 @@ use uuid::Uuid;
 use crate::engine::memory::Memory;
 use crate::engine::rocks::Rocks;
 use crate::engine::{Engine, Family};
-use crate::families::expiry::Swept;
 use crate::feed::{FeedEntry, FeedPosition, FeedReader};
 use crate::verify::tests::verified;
+use crate::write::sweep::Swept;
 use crate::{Applied, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout};
 use kvs_core::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
@@ -679,7 +679,7 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
             None => &mut tombstones,
         };
         index.extend(
-            dies_at(&held.record.header).map(|at| crate::families::expiry::expiry_key(at, key)),
+            dies_at(&held.record.header).map(|at| crate::format::expiry::expiry_key(at, key)),
         );
     }
     let shown = |keys: &BTreeSet<Vec<u8>>| -> Vec<_> {
@@ -700,8 +700,7 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
 
 /// The on-disk size of a remembered request.
 fn cost(store: &Store, uuid: Uuid, key: Option<&Key>) -> u64 {
-    let at =
-        crate::families::requests::request_key(uuid, key.map(Key::as_bytes).unwrap_or_default());
+    let at = crate::format::requests::request_key(uuid, key.map(Key::as_bytes).unwrap_or_default());
     let value = store.shared.engine.get(Family::Requests, &at).unwrap();
     let value = value.expect("remembered requests are on disk");
     (2 * at.len() + 9 + value.len()) as u64

@@ -1,0 +1,111 @@
+//! Lists the keys and directories directly under a prefix.
+
+use std::ops::ControlFlow;
+
+use crate::api::Store;
+use crate::engine::StorageError;
+use crate::types::Page;
+use kvs_core::model::{Dot, Header, Key, Prefix, Version};
+
+/// A child's position in a listing. Keys sort as `name` and directories as `name/`. The same name
+/// can appear as both.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ChildPlace {
+    /// A key.
+    Key(Key),
+    /// A directory.
+    Dir(Key),
+}
+
+impl ChildPlace {
+    /// The full path, without a trailing `/`.
+    #[must_use]
+    pub fn path(&self) -> &Key {
+        match self {
+            Self::Key(path) | Self::Dir(path) => path,
+        }
+    }
+
+    /// The smallest key that sorts after this child.
+    #[must_use]
+    pub fn end(&self) -> Vec<u8> {
+        match self {
+            Self::Key(path) => [path.as_bytes(), &[0]].concat(),
+            Self::Dir(path) => [path.as_bytes(), &[b'/' + 1]].concat(),
+        }
+    }
+}
+
+/// A direct child of a prefix.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChildEntry {
+    /// The child's path and kind.
+    pub place: ChildPlace,
+    /// The version of a key's live value; `None` for a directory.
+    pub version: Option<Version>,
+    /// The dot of that value.
+    pub dot: Option<Dot>,
+}
+
+impl ChildEntry {
+    /// A key, with the header of its live value.
+    #[must_use]
+    pub fn of_key(key: Key, header: &Header) -> Self {
+        Self { place: ChildPlace::Key(key), version: Some(header.version), dot: Some(header.dot) }
+    }
+
+    /// A directory.
+    #[must_use]
+    pub fn of_dir(dir: Key) -> Self {
+        Self { place: ChildPlace::Dir(dir), version: None, dot: None }
+    }
+}
+
+impl Store {
+    /// Lists up to `limit` direct children of `prefix`, resuming from the cursor `after`. A
+    /// directory is only listed if it contains a live value.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn children(
+        &self,
+        prefix: &Prefix,
+        after: Option<&ChildPlace>,
+        limit: usize,
+    ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
+        let from = after.map(ChildPlace::end).unwrap_or_default().max(prefix.first());
+        let prefix = prefix.clone();
+        self.blocking(move |store| store.children_now(&prefix, from, limit)).await
+    }
+
+    fn children_now(
+        &self,
+        prefix: &Prefix,
+        from: Vec<u8>,
+        limit: usize,
+    ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
+        let mut items = Vec::new();
+        let mut more = false;
+        let end = prefix.end();
+        let mut next = Some(from);
+        while let Some(from) = next.take() {
+            self.shared.visit_live(end.as_deref(), &from, self.shared.now(), |key, stored| {
+                more = items.len() >= limit;
+                if more {
+                    return ControlFlow::Break(());
+                }
+                let Some(dir) = prefix.directory(&key) else {
+                    items.push(ChildEntry::of_key(key, &stored.header));
+                    return ControlFlow::Continue(());
+                };
+                // Seek past the rest of the directory instead of reading it.
+                let child = ChildEntry::of_dir(dir);
+                next = Some(child.place.end());
+                items.push(child);
+                ControlFlow::Break(())
+            })?;
+        }
+        let next = if more { items.last().map(|child| child.place.clone()) } else { None };
+        Ok(Page { items, next })
+    }
+}

@@ -1,0 +1,220 @@
+//! Range reads for clients.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use uuid::Uuid;
+
+use crate::api::Store;
+use crate::engine::StorageError;
+use crate::format::merkle::leaf_sums;
+use crate::format::{Body, KeyBounds, RangeSums, Stored};
+use crate::shared::Caching;
+use crate::state::tree;
+use crate::types::{Entry, Obstacle, Page, Scope, WriteError};
+use kvs_core::model::site::covers;
+use kvs_core::model::{Header, Key, Prefix, SiteScope};
+use kvs_core::proto::merkle::{LEAF_RECORDS, Sum};
+use kvs_core::proto::wire;
+
+/// Up to about this many records, hashing them all costs less than asking the Merkle tree for a tag.
+const SMALL_RANGE_RECORDS: usize = 256;
+
+impl Store {
+    /// Returns up to `limit` live entries under `prefix`. To get the next page, pass [`Page::next`]
+    /// as `after`.
+    ///
+    /// Values are only included if `content_bytes_max` is set. The page then ends early when it
+    /// reaches that size, although the first value is always allowed.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn scan(
+        &self,
+        prefix: &Prefix,
+        after: Option<&Key>,
+        limit: usize,
+        content_bytes_max: Option<usize>,
+    ) -> Result<Page, StorageError> {
+        let prefix = prefix.clone();
+        let after = after.cloned();
+        self.blocking(move |store| {
+            store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max)
+        })
+        .await
+    }
+
+    /// Passes the live entries in `scope` to `visit`, in key order and from one snapshot. Even
+    /// `with_values`, they lack the large ones.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn fold<T: Send + 'static>(
+        &self,
+        scope: Scope,
+        with_values: bool,
+        mut state: T,
+        visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let (from, end) = scope.bounds();
+        self.blocking(move |store| {
+            let shared = &store.shared;
+            shared.visit_live_with(
+                (&from, end.as_deref()),
+                shared.now(),
+                with_values.then_some(Caching::Fill),
+                |key, stored: Stored| visit(&mut state, key, stored.into_entry()),
+            )?;
+            Ok(state)
+        })
+        .await
+    }
+
+    /// Counts the values in `scope` without going through them. One that has just expired may still
+    /// be included.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn count(&self, scope: Scope) -> Result<usize, StorageError> {
+        let (from, end) = scope.bounds();
+        let sums = self.blocking(move |store| store.client_sums(&from, end.as_deref())).await?;
+        Ok(usize::try_from(sums.live.count).unwrap_or(usize::MAX))
+    }
+
+    /// Returns a tag that changes exactly when the live values under `prefix` change. Get the tag
+    /// before reading the values. Only a few Merkle leaves are read from disk.
+    ///
+    /// Returns `None` if the writer has failed or hangs, since the Merkle tree may then be behind.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn range_tag(&self, prefix: &Prefix) -> Result<Option<Uuid>, StorageError> {
+        let from = prefix.first();
+        let to = prefix.end();
+        let sums = async {
+            self.settle((&from, to.as_deref())).await.then_some(())?;
+            Some(self.blocking(move |store| store.client_sums(&from, to.as_deref())).await)
+        };
+        let sums = tokio::select! {
+            biased;
+            () = self.until_hanging() => None,
+            sums = sums => sums,
+        };
+        let Some(mut sums) = sums.transpose()? else { return Ok(None) };
+        if let Some(scope) = self.scope_within(prefix) {
+            sums.live.add(&self.shared.merkle_key.element(&wire::encode(&scope), &[0; 32]));
+        }
+        Ok(Some(tree::tag_of(&sums.live)))
+    }
+
+    /// Returns this site's scope if it lacks a part of `prefix`. The scope can then hide a value and
+    /// show it again, without changing its record.
+    fn scope_within(&self, prefix: &Prefix) -> Option<Arc<SiteScope>> {
+        let scope = self.shared.sites.scope();
+        scope.filter(|scope| !scope.prefixes().any(|own| covers(own, prefix.as_str())))
+    }
+
+    /// Guesses, without reading the disk, whether a page of `limit` entries holds all of `prefix`, and
+    /// [`Self::tag_of`] is the cheapest way to its tag.
+    #[must_use]
+    pub fn is_small_range(&self, prefix: &Prefix, limit: usize) -> bool {
+        let leaves_max = limit.min(SMALL_RANGE_RECORDS) / LEAF_RECORDS;
+        let (from, to) = (prefix.first(), prefix.end());
+        let is_small = |tree: &tree::Tree| {
+            tree.merkle.boundaries(1, &from, to.as_deref(), leaves_max + 1) <= leaves_max
+        };
+        self.scope_within(prefix).is_none()
+            && self.shared.tree.try_read().is_some_and(|tree| is_small(&tree))
+    }
+
+    /// Returns what [`Self::range_tag`] gives for a range with exactly these live values.
+    pub fn tag_of<'a>(&self, values: impl Iterator<Item = (&'a Key, &'a Header)>) -> Uuid {
+        let mut sum = Sum::default();
+        for (key, header) in values {
+            sum.add(&self.shared.merkle_key.element(key.as_bytes(), &header.hash()));
+        }
+        tree::tag_of(&sum)
+    }
+
+    /// Waits until the Merkle tree reflects every visible write to `range`, and every expiry so far.
+    /// Returns `false` if the writer has failed.
+    async fn settle(&self, range: KeyBounds<'_>) -> bool {
+        // During a repair, the writer would not even reject the barrier.
+        if !matches!(self.disk().obstacle(), None | Some(Obstacle::Low { .. })) {
+            return false;
+        }
+        // A sweep stops being due while its keys still count as changing, so the order matters.
+        if !self.shared.is_due() && !self.shared.scans.lock().is_changing(range) {
+            return true;
+        }
+        let catch_up = async {
+            // The empty job is a barrier: once it completes, all earlier commits have been published.
+            self.run(None, |_| Ok(())).await?;
+            while self.shared.is_due() && self.maintenance().sweep().await?.more {}
+            Ok::<_, WriteError>(())
+        };
+        catch_up.await.is_ok()
+    }
+
+    pub(crate) fn sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
+        let tree = self.shared.tree();
+        let engine = self.shared.engine.as_ref();
+        tree.merkle.sum(from, to, &mut |from, to| leaf_sums(engine, &tree.key, from, to))
+    }
+
+    /// Sums the range of a prefix. The empty one leaves out the internal keys.
+    fn client_sums(&self, from: &[u8], to: Option<&[u8]>) -> Result<RangeSums, StorageError> {
+        if from.is_empty() && to.is_none() {
+            return self.shared.tree().client_sums(self.shared.engine.as_ref());
+        }
+        self.sums(from, to)
+    }
+
+    fn scan_now(
+        &self,
+        prefix: &Prefix,
+        after: Option<&Key>,
+        limit: usize,
+        content_bytes_max: Option<usize>,
+    ) -> Result<Page, StorageError> {
+        let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
+        let from = successor.unwrap_or_default().max(prefix.first());
+        let mut found = Vec::new();
+        let mut more = false;
+        let mut size = 0;
+        let visit = |key, stored: Stored| {
+            size += stored.header.content.size();
+            let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
+            more = found.len() >= limit || (is_full && !found.is_empty());
+            if more {
+                return ControlFlow::Break(());
+            }
+            found.push((key, stored));
+            ControlFlow::Continue(())
+        };
+        // However much an export reads, only its first page gets into the cache.
+        let caching = if after.is_none() { Caching::Fill } else { Caching::Bypass };
+        let (now, values) = (self.shared.now(), content_bytes_max.map(|_| caching));
+        self.shared.visit_live_with((&from, prefix.end().as_deref()), now, values, visit)?;
+
+        // Large values need a second read and may have grown or expired since the scan, so the
+        // size limit is applied again.
+        let count = found.len();
+        let mut size = 0;
+        let mut page = Page { items: Vec::with_capacity(count), next: None };
+        for (at, (key, Stored { header, body, .. })) in found.into_iter().enumerate() {
+            let entry = match body {
+                _ if content_bytes_max.is_none() => Some(Entry { header, body: None }),
+                Body::Inline(body) => Some(Entry { header, body: Some(body) }),
+                Body::Apart(_) => self.get_now(&key)?,
+            };
+            size += entry.as_ref().map_or(0, Entry::content_bytes);
+            page.next = (more || at + 1 < count).then(|| key.clone());
+            page.items.extend(entry.map(|entry| (key, entry)));
+            if content_bytes_max.is_some_and(|max| size >= max) {
+                break;
+            }
+        }
+        Ok(page)
+    }
+}

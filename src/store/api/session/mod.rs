@@ -1,0 +1,403 @@
+//! The store's part in a sync session, which is the same on both sides.
+//!
+//! 1. [`SyncSessions::open`] checks the clocks and copies the context for the peer.
+//! 2. [`SyncSessions::exchange`] receives the peer's copy, and [`Exchange::apply`] merges the
+//!    differences.
+//! 3. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
+//!    a write that is in the context but never arrived would look deleted.
+//!
+//! A record can also arrive in another way after its key has been compared, although the peer has
+//! deleted it. [`UnionLimits`] keep the dot of such a delete out of the context.
+
+mod replica;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use super::Store;
+use super::write::prefetch::Prefetch;
+use crate::format::meta;
+use crate::shared::Shared;
+use crate::state::UnionLimits;
+use crate::types::{Applied, WriteError};
+use crate::write::merge::{Via, merge};
+use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
+use kvs_core::proto::context::{CausalContext, Run};
+use kvs_core::proto::membership::MEMBERS_MAX;
+use kvs_core::proto::quorum::{Register, VoterConfig};
+use kvs_core::proto::wire::HeaderOnly;
+
+/// The state that each side sends before comparing records.
+#[derive(Clone, Debug)]
+pub struct ContextSnapshot {
+    /// A copy of its context.
+    pub context: Arc<CausalContext>,
+    /// See [`Clocks::high_water`](crate::Clocks::high_water).
+    pub high_water: Timestamp,
+    /// The actor at the time of the copy.
+    actor: Option<u64>,
+    /// How often storage had been reopened just before the copy.
+    reopenings: u64,
+    limits: Arc<UnionLimits>,
+}
+
+/// Why a session was aborted. Records that were already merged are kept.
+#[derive(Debug, thiserror::Error)]
+pub enum ExchangeError {
+    /// The node is stopping, or storage failed.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The context that was sent to the peer is no longer valid.
+    #[error("this node has switched to a new actor; the session will be retried")]
+    NewActor,
+    /// Storage was reopened, so the context that was sent may no longer be valid.
+    #[error("storage was reopened; the session will be retried")]
+    Reopened,
+}
+
+/// One side of an open session.
+#[derive(Debug)]
+pub struct Exchange {
+    store: Store,
+    peer: NodeId,
+    own: ContextSnapshot,
+    theirs: Arc<CausalContext>,
+    their_high_water: Timestamp,
+    /// How many live values the session has removed.
+    let_go: u64,
+}
+
+/// Replication's view of the store: sessions, pushes, and who has seen which writes.
+#[derive(Clone, Copy, Debug)]
+pub struct SyncSessions<'a> {
+    pub(super) store: &'a Store,
+}
+
+impl SyncSessions<'_> {
+    /// Opens a session with a peer whose clock reads `peer_clock`, or returns `None` if the clocks
+    /// disagree. On success, the high-water mark covers every record, so all of them can be sent.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn open(self, peer_clock: Timestamp) -> Result<Option<ContextSnapshot>, WriteError> {
+        let reading = (peer_clock, self.store.shared.clock.instant());
+        while self.store.shared.clocks.confirms(reading, self.store.shared.clock.now()) {
+            // Read this first, so that a reopening before the context is copied ends the session too.
+            let reopenings = self.store.shared.reopenings.load(Ordering::SeqCst);
+            // Whatever was merged before this has been committed by the time that the job is done.
+            let limits = self.store.shared.sync.begin_session();
+            let is_open = self.store.run(None, move |batch| Ok(batch.confirm_clock(reading)?));
+            if is_open.await? {
+                return Ok(Some(self.opening(reopenings, limits)));
+            }
+        }
+        Ok(None)
+    }
+
+    fn opening(self, reopenings: u64, limits: Arc<UnionLimits>) -> ContextSnapshot {
+        let causal_state = self.store.shared.causal_state.lock();
+        ContextSnapshot {
+            context: causal_state.context.clone(),
+            high_water: causal_state.stamps.totals.high_water,
+            actor: causal_state.stamps.last.map(|dot| dot.actor),
+            reopenings,
+            limits,
+        }
+    }
+
+    /// Starts the exchange with a peer that has received `own` and sent `theirs`.
+    ///
+    /// # Errors
+    /// See [`ExchangeError`].
+    pub async fn exchange(
+        self,
+        peer: NodeId,
+        own: &ContextSnapshot,
+        theirs: Arc<CausalContext>,
+        their_high_water: Timestamp,
+    ) -> Result<Exchange, ExchangeError> {
+        if let Some(actor) = own.actor
+            && !self.check_actor(actor, theirs.of([actor])).await?
+        {
+            return Err(ExchangeError::NewActor);
+        }
+        let written = self.written(&own.context);
+        let seen = self.written(&theirs);
+        let mut seen_by_peer = self.store.shared.sync.seen_by_peer.lock();
+        if seen_by_peer.len() > MEMBERS_MAX {
+            seen_by_peer.pop_first();
+        }
+        // The peer's disk may have been rolled back, so trust only its context and the pushes it
+        // confirmed after we copied ours.
+        let known = seen_by_peer.entry(peer).or_default();
+        known.remove(&written);
+        known.unite(&seen);
+        drop(seen_by_peer);
+        Ok(Exchange {
+            store: self.store.clone(),
+            peer,
+            own: own.clone(),
+            theirs,
+            their_high_water,
+            let_go: 0,
+        })
+    }
+
+    /// Returns whether this process can keep `actor`. If a peer has `seen` more writes than this
+    /// process made, the machine was resumed from a snapshot.
+    async fn check_actor(self, actor: u64, seen: CausalContext) -> Result<bool, WriteError> {
+        let job = self.store.run(None, move |batch| {
+            let stamps = &mut batch.pending.stamps;
+            let Some(last) = stamps.last.filter(|last| last.actor == actor) else {
+                return Ok(false);
+            };
+            if seen.runs().all(|Run(_, end)| end <= last) {
+                stamps.sure = Some(last);
+                return Ok(true);
+            }
+            let sure = stamps.sure.filter(|sure| sure.actor == actor);
+            let unsure = Run(sure.map_or(Dot::new(actor, 1), Dot::next), last);
+            batch.restamp_unsure(unsure.into())?;
+            Ok(false)
+        });
+        job.await
+    }
+
+    /// Records that `peer` has seen these writes.
+    pub fn note_seen(self, peer: NodeId, seen: &CausalContext) {
+        let seen = &self.written(seen);
+        if let Some(known) = self.store.shared.sync.seen_by_peer.lock().get_mut(&peer) {
+            known.unite(seen);
+        }
+    }
+
+    /// Counts the local writes that `peer` has not seen. Returns `None` before the first session
+    /// with it.
+    #[must_use]
+    pub fn unseen(self, peer: NodeId) -> Option<u64> {
+        let written = self.written(&self.context());
+        Some(written.without(self.store.shared.sync.seen_by_peer.lock().get(&peer)?).count())
+    }
+
+    /// Counts the local writes that none of `peers` has seen. Returns `None` if that cannot be
+    /// known until a session has taken place.
+    pub fn unreplicated(self, peers: impl IntoIterator<Item = NodeId>) -> Option<u64> {
+        let mut written = self.written(&self.context());
+        let seen_by_peer = self.store.shared.sync.seen_by_peer.lock();
+        let seen: Vec<_> = peers.into_iter().map(|peer| seen_by_peer.get(&peer)).collect();
+        seen.iter().flatten().for_each(|seen| written.remove(seen));
+        let is_known = seen.is_empty() || seen.iter().any(Option::is_some);
+        Some(written.count()).filter(|count| is_known || *count == 0)
+    }
+
+    /// Merges complete records ([`Record::is_intact`]) as if a peer had pushed them.
+    ///
+    /// # Errors
+    /// See [`Self::apply_pushed`].
+    pub async fn apply(self, records: Vec<(Key, Record)>) -> Result<Applied, WriteError> {
+        self.apply_pushed(records, Vec::new(), Vec::new()).await
+    }
+
+    /// Merges a push: first complete records, then touches, which carry no values. These writes and
+    /// the ones they `replaced` are added to the context.
+    ///
+    /// # Errors
+    /// Fails on shutdown, low disk space or a storage error. Some records may have been merged.
+    pub async fn apply_pushed(
+        self,
+        records: Vec<(Key, Record)>,
+        touches: Vec<(Key, Header)>,
+        replaced: Vec<Dot>,
+    ) -> Result<Applied, WriteError> {
+        let headers = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
+        self.store.merge(records, headers, Via::Push { replaced }).await?.require_all()
+    }
+
+    /// The writes this node has seen. Records that it still stores may not be listed yet.
+    #[must_use]
+    pub fn context(self) -> Arc<CausalContext> {
+        self.store.shared.causal_state.lock().context.clone()
+    }
+
+    /// All writes that this process has made.
+    #[must_use]
+    pub fn writes_so_far(self) -> Option<Run> {
+        self.store.shared.causal_state.lock().stamps.last.map(Run::up_to)
+    }
+
+    /// Whether the node has ever served its cluster from this data directory.
+    #[must_use]
+    pub fn is_filled(self) -> bool {
+        self.store.shared.sync.is_filled.load(Ordering::Relaxed)
+    }
+
+    /// Records on disk that the node has started serving.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn set_filled(self) -> Result<(), WriteError> {
+        if !self.is_filled() {
+            self.store.put_meta(meta::FILLED, meta::encode(&())).await?;
+            self.store.shared.sync.is_filled.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Whether the cluster is known to have data that this node may lack. Only meaningful before
+    /// [`Self::is_filled`].
+    #[must_use]
+    pub fn must_sync(self) -> bool {
+        self.store.shared.sync.must_sync.load(Ordering::Relaxed)
+    }
+
+    /// Sets [`Self::must_sync`] at once, and then on disk.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub fn require_sync(self) -> impl Future<Output = Result<(), WriteError>> + use<> {
+        self.store.shared.sync.must_sync.store(true, Ordering::Relaxed);
+        let store = self.store.clone();
+        async move { store.put_meta(meta::MUST_SYNC, meta::encode(&())).await }
+    }
+
+    /// This node's writes in `context`.
+    fn written(self, context: &CausalContext) -> CausalContext {
+        let actors = &self.store.shared.causal_state.lock().actors;
+        // Every push is confirmed with a few runs, and must not cost more with each start.
+        if context.len() < actors.len() {
+            return context.runs().filter(|run| actors.contains(&run.0.actor)).collect();
+        }
+        context.of(actors.iter().copied())
+    }
+}
+
+impl ContextSnapshot {
+    fn check(&self, shared: &Shared) -> Result<(), ExchangeError> {
+        let is_current = shared.reopenings.load(Ordering::SeqCst) == self.reopenings;
+        if is_current { Ok(()) } else { Err(ExchangeError::Reopened) }
+    }
+}
+
+impl Exchange {
+    /// The context that the peer sent.
+    #[must_use]
+    pub fn theirs(&self) -> Arc<CausalContext> {
+        self.theirs.clone()
+    }
+
+    /// Checks that the context that was sent is still valid. Call this after reading from the store
+    /// and before sending what was read.
+    ///
+    /// # Errors
+    /// Fails if storage has been reopened.
+    pub fn check(&self) -> Result<(), ExchangeError> {
+        self.own.check(&self.store.shared)
+    }
+
+    /// Whether this session has removed live values.
+    #[must_use]
+    pub fn has_discarded(&self) -> bool {
+        self.let_go > 0
+    }
+
+    /// Merges the peer's records for some keys. They are durable when this returns.
+    ///
+    /// # Errors
+    /// See [`ExchangeError`]. After an error, do not call [`Self::finish`].
+    pub async fn apply(
+        &mut self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+    ) -> Result<Applied, ExchangeError> {
+        let mut applied = self.merge(records, headers).await?;
+        loop {
+            let (records, headers) = std::mem::take(&mut applied.postponed);
+            if records.is_empty() && headers.is_empty() {
+                return Ok(applied);
+            }
+            applied.extend(self.merge(records, headers).await?);
+        }
+    }
+
+    async fn merge(
+        &mut self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+    ) -> Result<Applied, ExchangeError> {
+        let via = Via::Session { seen: self.theirs(), limits: self.own.limits.clone() };
+        let applied = self.store.merge(records, headers, via).await?;
+        self.let_go += applied.let_go;
+        self.check()?;
+        Ok(applied.require_all()?)
+    }
+
+    /// Completes the session. Call this only after all keys have been compared and all of the
+    /// peer's records merged. Returns whether another session is worthwhile, because this one has
+    /// added only some of the peer's dots.
+    ///
+    /// # Errors
+    /// See [`ExchangeError`]. The session is then incomplete.
+    pub async fn finish(&mut self) -> Result<bool, ExchangeError> {
+        let own = self.own.clone();
+        let high_water = self.their_high_water;
+        let mut news = self.theirs.without(&own.context);
+        news.remove(&after_gaps(&self.theirs, &self.store.shared.votes.view().config));
+        let unite = self.store.run(None, move |batch| {
+            // Only the writer reopens storage, so a check outside it could come too early.
+            if let Err(error) = own.check(batch.shared) {
+                return Ok(Err(error));
+            }
+            let news = news.without(&batch.context);
+            let taken = news.without(&own.limits.beyond());
+            batch.pending.seen.unite(&taken);
+            batch.totals().raise(high_water);
+            Ok(Ok(!taken.is_empty() && taken != news))
+        });
+        let is_partial = unite.await??;
+        self.store.sessions().note_seen(self.peer, &self.own.context);
+        Ok(is_partial)
+    }
+}
+
+/// Returns the strong writes in `context` that follow a gap in their register. The peer may have
+/// closed the gap and dropped a tombstone since, and then nothing would remove an older value here.
+fn after_gaps(context: &CausalContext, config: &VoterConfig) -> CausalContext {
+    let mut later = context.runs().filter(|Run(first, _)| first.counter.get() > 1).peekable();
+    if !config.is_founded() || later.peek().is_none() {
+        return CausalContext::default();
+    }
+    let actors: BTreeSet<_> = Register::for_keys().map(|it| config.actor(it)).collect();
+    later.filter(|Run(first, _)| actors.contains(&first.actor)).collect()
+}
+
+impl Drop for Exchange {
+    fn drop(&mut self) {
+        if self.let_go > 0 {
+            tracing::info!(peer = %self.peer, count = self.let_go, "removed values that the peer had deleted");
+        }
+    }
+}
+
+impl Store {
+    /// The handle for replication.
+    #[must_use]
+    pub fn sessions(&self) -> SyncSessions<'_> {
+        SyncSessions { store: self }
+    }
+
+    /// Runs [`merge`] in the writer.
+    pub(crate) async fn merge(
+        &self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+        via: Via,
+    ) -> Result<Applied, WriteError> {
+        let reads = || {
+            let keys = records.iter().map(|(key, _)| key);
+            Prefetch::of_merge(keys.chain(headers.iter().map(|(key, _)| key)))
+        };
+        self.prefetch(reads).await;
+        self.run(Some("merge"), move |batch| merge(batch, records, headers, &via)).await
+    }
+}

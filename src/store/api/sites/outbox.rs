@@ -1,0 +1,138 @@
+//! A site's *outbox*: the dots (write ids) that no hub has acknowledged. A site stores the outbox
+//! as its context.
+//!
+//! Members never forget a site's dots, and store them as runs of consecutive dots. To keep the
+//! number of runs small, the site *claims* the dots that it has no record for, and the hub counts
+//! those dots as seen.
+//!
+//! A dot consists of an actor and a counter, and each new actor of a site is greater than the
+//! previous actor. So one claim, called a *floor*, can merge all of the site's past dots into a
+//! single run.
+
+use super::SiteSide;
+use crate::engine::StorageError;
+use crate::types::WriteError;
+use kvs_core::model::site::{ALL_KEYS, KeyRange};
+use kvs_core::model::{Dot, Key, Share, SiteNumber};
+use kvs_core::proto::context::{CausalContext, Run};
+
+/// Records to send, and the gaps between their dots, which are claimed afterwards. A hub has room
+/// for the runs of one batch, however scattered the whole outbox is.
+#[derive(Debug, Default)]
+pub struct OutboxBatch {
+    /// In the order in which they were written.
+    pub records: Vec<(Dot, Key)>,
+    /// The site has no record for any of these dots, and will never write one.
+    pub gaps: Vec<Run>,
+}
+
+impl SiteSide<'_> {
+    /// Whether this is a site, and no hub has acknowledged this write of its own.
+    #[must_use]
+    pub fn is_unsent(self, dot: Dot) -> bool {
+        self.store.shared.is_site() && self.store.shared.causal_state.lock().context.contains(dot)
+    }
+
+    /// Counts the writes that [`Self::is_unsent`] is true of.
+    #[must_use]
+    pub fn unsent(self) -> u64 {
+        if self.store.shared.is_site() { self.store.sessions().context().count() } else { 0 }
+    }
+
+    /// Lists what is due to a hub that has `seen` these dots. There is at least one batch. Ask for a
+    /// floor only if the hub does. May block.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn outbox(
+        self,
+        share: &Share,
+        seen: &CausalContext,
+        with_floor: bool,
+    ) -> Result<Vec<OutboxBatch>, StorageError> {
+        // The dots are read before the records, or a new write could be taken for a gap.
+        let unsent = self.store.sessions().context();
+        let mut gaps = CausalContext::clone(&unsent);
+        if with_floor {
+            gaps.unite(&self.floor(share).without(seen));
+        }
+        let mut records = Vec::new();
+        let mut search = |range: &KeyRange, gaps: &mut CausalContext| {
+            records.extend(self.store.shared_ranges().find(range, usize::MAX, |key, header| {
+                let dot = header.dot;
+                let is_due = unsent.contains(dot) || (share.owns(dot.actor) && !seen.contains(dot));
+                is_due.then(|| {
+                    gaps.remove(&Run(dot, dot).into());
+                    (dot, key)
+                })
+            })?);
+            Ok::<_, StorageError>(())
+        };
+        let writable = share.writable_ranges();
+        writable.iter().try_for_each(|range| search(range, &mut gaps))?;
+        // What looks like a gap may be a write from before the scope changed.
+        if !gaps.is_empty() {
+            writable.gaps(&ALL_KEYS).try_for_each(|range| search(&range, &mut gaps))?;
+        }
+        records.sort_unstable();
+        Ok(batches(records, &gaps, self.store.shared.settings.site_runs_max.div_ceil(4)))
+    }
+
+    /// The site's dots up to the last one that it may have used.
+    fn floor(self, share: &Share) -> CausalContext {
+        let stamps = self.store.shared.causal_state.lock().stamps;
+        let last = stamps.last.unwrap_or(Dot::new(stamps.totals.site_actor, u64::MAX));
+        let Run(first, _) = share.number().into();
+        if share.owns(last.actor) { Run(first, last).into() } else { CausalContext::default() }
+    }
+
+    /// Takes writes out of the outbox.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn mark_sent(self, writes: CausalContext) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |batch| {
+            batch.pending.forgotten.unite(&writes.intersection(&batch.context));
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Moves on to an actor above the site's dots that its hub has `seen`. Later dots than its own
+    /// come from another copy of its disk. Returns `false` if there is no such actor.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn rise_above(self, seen: CausalContext) -> Result<bool, WriteError> {
+        let Some(Run(_, latest)) = seen.runs().last() else { return Ok(true) };
+        if SiteNumber::is_last_actor(latest.actor) {
+            return Ok(false);
+        }
+        let job = self.store.run(None, move |batch| {
+            batch.raise_site_actor(latest.actor);
+            if let Some(last) = batch.pending.stamps.last.filter(|last| *last < latest) {
+                let mut unsent = batch.context.of([last.actor]);
+                unsent.unite(&batch.pending.seen);
+                batch.restamp_unsure(unsent.intersection(&seen))?;
+            }
+            Ok(true)
+        });
+        job.await
+    }
+}
+
+fn batches(records: Vec<(Dot, Key)>, gaps: &CausalContext, gaps_max: usize) -> Vec<OutboxBatch> {
+    let mut records = records.into_iter().peekable();
+    let mut batches = Vec::new();
+    let mut batch = OutboxBatch::default();
+    for gap in gaps.runs() {
+        batch.records.extend(std::iter::from_fn(|| records.next_if(|(dot, _)| *dot < gap.0)));
+        if batch.gaps.len() == gaps_max {
+            batches.push(std::mem::take(&mut batch));
+        }
+        batch.gaps.push(gap);
+    }
+    batch.records.extend(records);
+    batches.push(batch);
+    batches
+}

@@ -1,0 +1,86 @@
+//! The disk formats, one file per kind of data. Each file only encodes, decodes and checks rows.
+//!
+//! | file | contents |
+//! |---|---|
+//! | [`records`] | the current record of each key, and large values |
+//! | [`history`] | earlier revisions |
+//! | [`expiry`] | indexes by time |
+//! | [`context`] | the writes this node has seen |
+//! | [`requests`] | responses kept for retries |
+//! | [`reports`], [`lost`] | writes that lost a merge |
+//! | [`feed`] | recent changes, in commit order |
+//! | [`merkle`] | saved parts of the Merkle tree, for a quick start |
+//! | [`commits`] | the marker that shows that no commit is missing |
+//! | [`votes`] | the configuration of voters, and this node's votes |
+//! | [`meta`] | single values |
+//!
+//! Requests, reports and the feed are all built on [`log`]. Rows are written to an [`Overlay`].
+
+pub(crate) mod check;
+pub(crate) mod codec;
+pub(crate) mod commits;
+pub(crate) mod context;
+pub(crate) mod expiry;
+pub(crate) mod feed;
+mod header;
+pub(crate) mod history;
+pub(crate) mod log;
+pub(crate) mod lost;
+pub(crate) mod merkle;
+pub(crate) mod meta;
+mod overlay;
+pub(crate) mod records;
+pub(crate) mod reports;
+pub(crate) mod requests;
+pub(crate) mod stored;
+pub(crate) mod votes;
+
+use std::ops::ControlFlow;
+
+use crate::engine::{Engine, Family, StorageError};
+pub(crate) use check::Check;
+pub use check::{Disagreement, Verified};
+pub(crate) use commits::{CommitMarker, RecordSum};
+pub(crate) use context::{GcHorizon, Totals};
+pub(crate) use expiry::IndexEntry;
+pub(crate) use feed::StoredEpoch;
+pub use feed::{Cause, FeedEntry};
+use kvs_core::model::Key;
+pub(crate) use log::Log;
+pub use lost::LostWrite;
+pub(crate) use merkle::{Boundary, RangeSums, Span, StoredLeaf, Summand};
+pub(crate) use meta::{Grant, MetaChanges};
+pub(crate) use overlay::Overlay;
+pub(crate) use records::{Draft, KeyBounds, NewValue};
+pub(crate) use reports::StoredReport;
+pub(crate) use requests::Remembered;
+pub(crate) use stored::{Body, Charge, LocalFlags, Revisions, Stored, Touched};
+pub use votes::QuorumView;
+pub(crate) use votes::Rows;
+
+pub(crate) fn missing_value(key: &Key) -> StorageError {
+    StorageError::Damaged { key: key.to_string(), problem: "its value is missing".to_owned() }
+}
+
+pub(crate) fn checked_key(bytes: &[u8]) -> Result<Key, StorageError> {
+    Key::from_bytes(bytes).map_err(|error| StorageError::Damaged {
+        key: String::from_utf8_lossy(bytes).into_owned(),
+        problem: error.to_string(),
+    })
+}
+
+/// Like [`Engine::scan`], for a visitor that can fail. Continues while `visit` returns `true`.
+pub(crate) fn scan_while(
+    engine: &dyn Engine,
+    family: Family,
+    from: &[u8],
+    to: Option<&[u8]>,
+    mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool, StorageError>,
+) -> Result<(), StorageError> {
+    let mut last = Ok(true);
+    engine.scan(family, from, to, &mut |key, value| {
+        last = visit(key, value);
+        if matches!(last, Ok(true)) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    last.map(drop)
+}

@@ -1,0 +1,46 @@
+//! What the store keeps in memory: caches, indexes, quotas and the health of the disk.
+//!
+//! Each part knows only its own data. The parts that mirror the disk are updated after each commit.
+
+pub(crate) mod admission;
+mod audit;
+mod backup_worker;
+mod cached_meta;
+mod changed;
+mod context;
+pub(crate) mod disk;
+mod feed;
+pub mod identity;
+mod large_reads;
+pub(crate) mod quota;
+mod recent;
+mod saved_tree;
+mod sessions;
+mod sites;
+pub(crate) mod strong_keys;
+mod system;
+pub(crate) mod tree;
+mod votes;
+pub(crate) mod watchers;
+
+pub(crate) use admission::AdmissionState;
+pub use audit::Author;
+pub use audit::refusals::RejectedAccess;
+pub(crate) use audit::{AuditLog, AuditedWrite};
+pub(crate) use backup_worker::{Turn, Worker};
+pub(crate) use cached_meta::{CachedMeta, Due};
+pub(crate) use changed::{ChangedKeys, RunningScans};
+pub(crate) use context::CausalState;
+pub(crate) use disk::DiskState;
+pub(crate) use feed::{FeedBlock, FeedState, Window};
+pub(crate) use identity::Identity;
+pub(crate) use large_reads::LargeReads;
+pub use quota::{OverQuota, Usage};
+pub(crate) use recent::Recent;
+pub(crate) use saved_tree::{SavedTree, SpanChanges};
+pub(crate) use sessions::{SyncState, UnionLimits};
+pub(crate) use sites::{PublicSums, SitesState};
+pub(crate) use system::SystemState;
+pub(crate) use tree::{Root, Tree};
+pub(crate) use votes::{VoteChanges, VoteState};
+pub use watchers::WatchedChange;

@@ -1,0 +1,167 @@
+//! Bounds what a site makes this member store.
+//!
+//! | what | limit | at the limit |
+//! |---|---|---|
+//! | live values | the quota | replicated writes that add to them wait, and forwarded ones fail |
+//! | live and dead records | twice the quota | the same, until the dead ones are dropped |
+//! | history | the quota | a key that is written keeps fewer revisions |
+//!
+//! Each record names the site that it is charged to, so removing the record refunds the exact
+//! amount.
+
+use serde::{Deserialize, Serialize};
+
+use super::sites::SitesState;
+use crate::engine::StorageError;
+use crate::format::{Charge, Overlay, Stored, history};
+use kvs_core::model::{Content, Header, Key, SiteNumber};
+use kvs_core::proto::wire::record_bytes;
+
+/// What one site's records take on this member, in bytes.
+///
+/// Its format is frozen.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Usage {
+    /// Its live values.
+    pub live: u64,
+    /// Its tombstones and expired values.
+    pub dead: u64,
+    /// The earlier revisions of both.
+    pub history: u64,
+}
+
+/// Why a site's write does not fit.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+pub enum OverQuota {
+    /// Its live values fill the quota.
+    #[error(
+        "the site has reached its quota; raise that with `kvs site set NAME --quota SIZE`, or delete \
+         some of its values on a member"
+    )]
+    Live,
+    /// Its dead records take the room.
+    #[error(
+        "the site's deleted and expired keys fill its quota until storage.tombstones_kept has \
+         passed; wait, or raise the quota with `kvs site set NAME --quota SIZE`"
+    )]
+    Dead,
+}
+
+impl Usage {
+    pub(crate) fn meta_name(site: SiteNumber) -> String {
+        format!("usage/{site}")
+    }
+
+    /// Adds or subtracts a record with its history.
+    pub(crate) fn change(&mut self, key: &Key, stored: &Stored, change: fn(u64, u64) -> u64) {
+        let bytes = if stored.is_dead() { &mut self.dead } else { &mut self.live };
+        *bytes = change(*bytes, charge_for(key, &stored.header));
+        self.history = change(self.history, stored.flags.charge.map_or(0, |it| it.history_bytes));
+    }
+
+    /// Whether four fifths of the room for new writes are taken.
+    #[must_use]
+    pub fn is_near(self, quota: u64) -> bool {
+        self.check(quota - quota / 5).is_err()
+    }
+
+    fn check(self, quota: u64) -> Result<(), OverQuota> {
+        if self.live > quota {
+            Err(OverQuota::Live)
+        } else if self.live.saturating_add(self.dead) > quota.saturating_mul(2) {
+            Err(OverQuota::Dead)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks writes of a `site`, each given by its key, the current record and the size of the new
+    /// value. Writes that add nothing always fit, even if the quota has been lowered.
+    pub(crate) fn check_writes<'a>(
+        self,
+        site: SiteNumber,
+        quota: u64,
+        writes: impl IntoIterator<Item = (&'a Key, Option<&'a Stored>, u64)>,
+    ) -> Result<(), OverQuota> {
+        let mut after = self;
+        for (key, old, size) in writes {
+            if let Some(old) = old.filter(|old| old.payer() == Some(site)) {
+                after.change(key, old, u64::saturating_sub);
+            }
+            after.live = after.live.saturating_add(record_bytes(key.as_bytes().len(), size) as u64);
+        }
+        if after.live <= self.live { Ok(()) } else { after.check(quota) }
+    }
+}
+
+pub(crate) fn charge_for(key: &Key, header: &Header) -> u64 {
+    record_bytes(key.as_bytes().len(), header.content.size()) as u64
+}
+
+/// Updates the counts for the `new` record of `key`, and cuts its history to what fits.
+pub(crate) fn charge(
+    sites: &SitesState,
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    old: Option<&Stored>,
+    new: Option<&mut Stored>,
+) -> Result<(), StorageError> {
+    if let Some(old) = old {
+        change_usage(overlay, key, old, u64::saturating_sub)?;
+    }
+    let Some(new) = new.filter(|_| sites.scope.is_none()) else { return Ok(()) };
+    // A site can make members write for it: they expire its strong keys, and free its locks.
+    let keeps_payer = key.is_strong() || new.header.content == Content::Tombstone;
+    let previous = old.and_then(Stored::payer).filter(|_| keeps_payer);
+    let Some(payer) = SiteNumber::of_node(new.header.origin).or(previous) else {
+        return Ok(());
+    };
+    let history_bytes = fit_history(sites, overlay, key, new, payer)?;
+    new.flags.charge = Some(Charge { payer, history_bytes });
+    change_usage(overlay, key, new, u64::saturating_add)
+}
+
+/// Drops the oldest revisions of `key` that exceed the quota. Returns the size of the rest.
+fn fit_history(
+    sites: &SitesState,
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    current: &mut Stored,
+    payer: SiteNumber,
+) -> Result<u64, StorageError> {
+    let quota = sites.quotas.lock().get(&payer).copied().unwrap_or(u64::MAX);
+    let room = quota.saturating_sub(usage(overlay, payer)?.history);
+    let mut bytes = 0;
+    let too_old = history::find_version(overlay, key, current, |version| {
+        if version.revisions.next == current.revisions.next {
+            return false;
+        }
+        let with_it = bytes + charge_for(key, &version.header);
+        if with_it <= room {
+            bytes = with_it;
+        }
+        with_it > room
+    })?;
+    if let Some(revision) = too_old {
+        history::drop_revisions(overlay, key, &mut current.revisions, revision.revisions.next);
+    }
+    Ok(bytes)
+}
+
+pub(crate) fn usage(overlay: &mut Overlay<'_>, site: SiteNumber) -> Result<Usage, StorageError> {
+    Ok(overlay.meta(&Usage::meta_name(site))?.unwrap_or_default())
+}
+
+fn change_usage(
+    overlay: &mut Overlay<'_>,
+    key: &Key,
+    stored: &Stored,
+    change: fn(u64, u64) -> u64,
+) -> Result<(), StorageError> {
+    if let Some(site) = stored.payer() {
+        let mut usage = usage(overlay, site)?;
+        usage.change(key, stored, change);
+        overlay.put_meta(&Usage::meta_name(site), &usage);
+    }
+    Ok(())
+}
