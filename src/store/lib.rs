@@ -56,8 +56,8 @@ pub mod layout {
 pub use api::admission::WriteAdmission;
 pub use api::clocks::Clocks;
 pub use api::disk::Disk;
-pub use api::fitness::Duty;
 pub use api::read::children::{ChildEntry, ChildPlace};
+pub use api::readiness::ReadyFor;
 pub use api::reports::LossReports;
 pub use api::session::{ContextSnapshot, Exchange, ExchangeError, SyncSessions};
 pub use api::sites::outbox::OutboxBatch;
@@ -79,9 +79,9 @@ pub use repair::verify;
 pub use sites::on_site::FollowResult;
 pub use state::{OverQuota, Usage, identity};
 pub use types::{
-    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Obstacle, Operation,
-    OperationResult, Outcome, Page, PatchChange, Revision, Settings, Superseded, SupersededPage,
-    Txn, TxnDone, Unfit, Write, WriteError,
+    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, NotReady, Operation,
+    OperationResult, Outcome, Page, PatchChange, Revision, Settings, StorageFault, Superseded,
+    SupersededPage, Txn, TxnDone, Write, WriteError,
 };
 pub use votes::state::visit_votes;
 pub use votes::{

@@ -26,7 +26,7 @@ use kvs_core::proto::quorum::{
     Ballot, ConfigId, DiffRequest, Proposal, Register, RequestKind, VoterRequest,
 };
 use kvs_core::proto::wire;
-use kvs_store::{Obstacle, QuorumView};
+use kvs_store::{QuorumView, StorageFault};
 
 /// How many registers a voter may always fetch from one peer at a time. A connection to 0.3.0 has no
 /// streams for more.
@@ -254,7 +254,7 @@ impl QuorumShared {
             let kind = RequestKind::Accept(register, Box::new(state));
             self.ask(self.id, VoterRequest { config, kind }).await;
             let can_store =
-                matches!(self.store.disk().obstacle(), None | Some(Obstacle::Low { .. }));
+                matches!(self.store.disk().fault(), None | Some(StorageFault::Low { .. }));
             if self.accepted_ballot(register) >= ballot || !can_store || !view.votes(self.id) {
                 break;
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::messages::{RpcMessage, VoterHealth};
 use super::route::{HANG_DIVISOR, PeerSurvey, Role, Route, Survey};
 use super::{Peer, Quorum, QuorumError, QuorumShared};
-use kvs_store::{Duty, QuorumView, Unfit};
+use kvs_store::{NotReady, QuorumView, ReadyFor};
 
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
@@ -43,8 +43,11 @@ impl Quorum {
 }
 
 impl QuorumShared {
-    pub(super) fn fitness(&self) -> Result<(), Unfit> {
-        self.store.check_fitness(Duty::Propose(self.timeout / HANG_DIVISOR), *self.syncing.borrow())
+    pub(super) fn fitness(&self) -> Result<(), NotReady> {
+        self.store.check_readiness(
+            ReadyFor::Proposals(self.timeout / HANG_DIVISOR),
+            *self.syncing.borrow(),
+        )
     }
 
     pub(super) fn survey(&self, view: &QuorumView) -> Survey {
@@ -82,7 +85,7 @@ impl QuorumShared {
 
     fn health(&self, survey: &Survey) -> VoterHealth {
         // A disk that is merely slow still counts, or a balancer would lose all nodes at once.
-        survey.health(&self.store.check_fitness(Duty::Propose(self.timeout), false))
+        survey.health(&self.store.check_readiness(ReadyFor::Proposals(self.timeout), false))
     }
 
     pub(super) fn may_propose(&self, view: &QuorumView) -> bool {

@@ -28,7 +28,7 @@ use kvs_core::model::{Key, TextPrefix};
 use kvs_core::proto::quorum::{
     ConfigId, Register, RequestKind, VoterConfig, VoterReply, VoterRequest,
 };
-use kvs_store::{Duty, Entry, QuorumView, ReplicaPage, Selection};
+use kvs_store::{Entry, QuorumView, ReadyFor, ReplicaPage, Selection};
 
 /// A replica that is behind in more registers is not worth using. Most of those would be read in
 /// vain, because they have no key under the prefix.
@@ -87,7 +87,7 @@ impl QuorumShared {
         let select = move |register| (register, select.clone());
         // A replica can have one half of a transaction.
         if !prefix.may_cover_groups()
-            && self.store.check_fitness(Duty::Hold, *self.syncing.borrow()).is_ok()
+            && self.store.check_readiness(ReadyFor::FullCopy, *self.syncing.borrow()).is_ok()
             && let Ok(Some(unseen)) =
                 timeout(self.timeout / HANG_DIVISOR, self.find_unseen(&view)).await
             && unseen.len() <= UNSEEN_MAX

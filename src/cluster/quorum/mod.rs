@@ -51,8 +51,8 @@ use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::Author;
 use kvs_store::{
-    Answer, Entry, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task, Txn, TxnDone,
-    Unfit, Verdict, Write, WriteError,
+    Answer, Entry, NotReady, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task, Txn,
+    TxnDone, Verdict, Write, WriteError,
 };
 use list::Unseen;
 pub use list::{ListPage, Pages};
@@ -482,7 +482,7 @@ impl QuorumShared {
     async fn unless_hanging<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let steps_aside = || {
             let survey = self.survey(&self.store.votes().view());
-            survey.fitness == Err(Unfit::Hanging) && !survey.route(&[]).makes_batches()
+            survey.fitness == Err(NotReady::Hanging) && !survey.route(&[]).makes_batches()
         };
         tokio::select! {
             biased;
@@ -513,7 +513,7 @@ impl QuorumShared {
     /// Waits until the quorum has been founded, unless nobody is known to be founding it. Fails at
     /// once on a node that has long been cut off.
     async fn founded(&self, deadline: Instant) -> Result<QuorumView, QuorumError> {
-        if let Err(Unfit::Foreign(why)) = self.fitness() {
+        if let Err(NotReady::Foreign(why)) = self.fitness() {
             return Err(QuorumError::NoQuorum(why));
         }
         if !self.is_standalone && self.store.votes().view().config.voters.is_empty() {

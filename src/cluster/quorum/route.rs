@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::messages::VoterHealth;
 use kvs_core::model::NodeId;
 use kvs_core::proto::quorum::Seat;
-use kvs_store::{Obstacle, Unfit};
+use kvs_store::{NotReady, StorageFault};
 
 /// A link or a disk is slow if it takes this share of the timeout. A write has up to four steps, and
 /// each of them may have to wait for another write's.
@@ -52,7 +52,7 @@ pub(super) enum Reason {
     #[error("this node's majority is slow, and another voter has better links")]
     SlowMajority,
     #[error("{0}")]
-    Unfit(Unfit),
+    Unfit(NotReady),
     #[error("this node is still fetching the strong keys")]
     Fetching,
 }
@@ -81,7 +81,7 @@ pub(super) struct Survey {
     pub(super) voters: usize,
     pub(super) needed: usize,
     pub(super) role: Role,
-    pub(super) fitness: Result<(), Unfit>,
+    pub(super) fitness: Result<(), NotReady>,
     /// How long this node's present commit has taken so far, and how long one takes in all.
     pub(super) busy_for: Duration,
     pub(super) commit_time: Duration,
@@ -151,18 +151,18 @@ impl Survey {
         self.peers.iter().filter(|it| !but.contains(&it.id)).min_by_key(rank).map(|it| it.id)
     }
 
-    fn steps_aside(&self, unfit: &Unfit) -> bool {
+    fn steps_aside(&self, unfit: &NotReady) -> bool {
         // If no voter is better off, a slow disk may yet finish, a read needs no clock, and a delete
         // needs no room.
         let has_fit_peer = self.peers.iter().any(|it| !it.is_unfit);
         match unfit {
-            Unfit::Hanging => {
+            NotReady::Hanging => {
                 // If all disks are slow, stepping aside would only throw away this node's work.
                 let is_faster = |it: &&PeerSurvey| FASTER_BY * it.commit_time() < self.busy_for;
                 let is_outpaced = self.peers.iter().filter(is_faster).count() >= self.needed;
                 has_fit_peer && (is_outpaced || self.busy_for > self.timeout)
             }
-            Unfit::Clock(_) | Unfit::Storage(Obstacle::Low { .. }) => has_fit_peer,
+            NotReady::Clock(_) | NotReady::Storage(StorageFault::Low { .. }) => has_fit_peer,
             _ => true,
         }
     }
@@ -218,9 +218,9 @@ impl Survey {
     }
 
     /// Returns what a voter with this `fitness` tells its peers.
-    pub(super) fn health(&self, fitness: &Result<(), Unfit>) -> VoterHealth {
+    pub(super) fn health(&self, fitness: &Result<(), NotReady>) -> VoterHealth {
         let can_vote = self.role == Role::Voting
-            && matches!(fitness, Ok(()) | Err(Unfit::Storage(Obstacle::Low { .. })));
+            && matches!(fitness, Ok(()) | Err(NotReady::Storage(StorageFault::Low { .. })));
         VoterHealth {
             can_vote,
             reaches_majority: self.reaches_majority(),
@@ -321,7 +321,7 @@ mod tests {
         }
 
         fn hang(&mut self, millis: u64) {
-            self.a.fitness = Err(Unfit::Hanging);
+            self.a.fitness = Err(NotReady::Hanging);
             (self.a.busy_for, self.a.commit_time) = (ms(millis), ms(millis));
         }
 
@@ -341,7 +341,7 @@ mod tests {
         type Row = (&'static str, fn(&mut Case), Route);
 
         let (b, c) = (Case::new().b.id, Case::new().c.id);
-        let (hanging, clock) = (Reason::Unfit(Unfit::Hanging), Unfit::Clock(String::new()));
+        let (hanging, clock) = (Reason::Unfit(NotReady::Hanging), NotReady::Clock(String::new()));
         let table: &[Row] = &[
             ("all is well", |_| {}, Here),
             ("one voter is silent", |it| it.b.is_silent = true, Here),
@@ -431,13 +431,13 @@ mod tests {
             ),
             (
                 "a's clock is wrong",
-                |it| it.a.fitness = Err(Unfit::Clock(String::new())),
+                |it| it.a.fitness = Err(NotReady::Clock(String::new())),
                 Through(b, Reason::Unfit(clock)),
             ),
             (
                 "all clocks are wrong",
                 |it| {
-                    it.a.fitness = Err(Unfit::Clock(String::new()));
+                    it.a.fitness = Err(NotReady::Clock(String::new()));
                     (it.b.is_unfit, it.c.is_unfit) = (true, true);
                 },
                 Here,
@@ -445,10 +445,10 @@ mod tests {
             (
                 "all disks have failed",
                 |it| {
-                    it.a.fitness = Err(Unfit::Unreadable);
+                    it.a.fitness = Err(NotReady::Unreadable);
                     (it.b.is_unfit, it.c.is_unfit) = (true, true);
                 },
-                Through(b, Reason::Unfit(Unfit::Unreadable)),
+                Through(b, Reason::Unfit(NotReady::Unreadable)),
             ),
         ];
         for (situation, arrange, route) in table {

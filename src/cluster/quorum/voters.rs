@@ -18,7 +18,7 @@ use kvs_core::model::{Member, NodeId};
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, VoterStatus, majority_of,
 };
-use kvs_store::{Duty, QuorumView, Task, VoterTime, WriteError};
+use kvs_store::{QuorumView, ReadyFor, Task, VoterTime, WriteError};
 
 /// A node that takes longer to say whether it votes counts as absent.
 const STATUS_WAIT: Duration = Duration::from_secs(2);
@@ -636,7 +636,7 @@ impl QuorumShared {
             if !was_syncing || self.syncing.clone().wait_for(|syncing| !syncing).await.is_err() {
                 self.clock.tick(self.interval).await;
             }
-            if self.store.check_fitness(Duty::Serve, *self.syncing.borrow()).is_err() {
+            if self.store.check_readiness(ReadyFor::Writes, *self.syncing.borrow()).is_err() {
                 continue;
             }
             let mut unsettled = self.store.votes().unsettled();

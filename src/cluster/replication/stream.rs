@@ -9,7 +9,7 @@ use crate::quorum::ChannelError;
 use kvs_core::model::{Key, Record, Timestamp};
 use kvs_core::proto::reconcile::SessionError;
 use kvs_core::proto::wire::{self, Response, WireError, WireRecord};
-use kvs_store::{ExchangeError, Obstacle, StorageError, Store, WriteError};
+use kvs_store::{ExchangeError, StorageError, StorageFault, Store, WriteError};
 
 /// The most bytes that a task hashes itself.
 const HASHED_INLINE_MAX: usize = 512 << 10;
@@ -67,7 +67,7 @@ pub(super) enum StreamError {
     #[error("the peer closed the stream")]
     Ended,
     #[error("this node is not accepting records: {0}")]
-    Paused(Obstacle),
+    Paused(StorageFault),
     #[error("{0}")]
     OtherQuorum(String),
     #[error(transparent)]

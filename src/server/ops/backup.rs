@@ -12,7 +12,7 @@ use super::Ops;
 use kvs_client::api::BackupBody;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::duration;
-use kvs_store::Duty;
+use kvs_store::ReadyFor;
 use kvs_store::backup::{self, Backup, BackupError, Groups};
 
 /// Bounds on the delay before retrying a failed backup.
@@ -39,7 +39,7 @@ impl<'a> Backups<'a> {
         scheduled: bool,
     ) -> Result<Backup, BackupError> {
         let node = &self.ops.node;
-        node.store.check_fitness(Duty::Hold, *node.syncing.borrow())?;
+        node.store.check_readiness(ReadyFor::FullCopy, *node.syncing.borrow())?;
         let began = node.clock.instant();
         let snapshot = node.store.disk().snapshot().await?;
         let made = snapshot.save(dir.join(path), scheduled, self.ask_voters().await).await?;
@@ -122,7 +122,7 @@ impl<'a> Backups<'a> {
     async fn make_scheduled(self, dir: &Path) -> Result<(), BackupError> {
         let node = &self.ops.node;
         // A node that can make no new backup must not delete an old one.
-        node.store.check_fitness(Duty::Hold, false)?;
+        node.store.check_readiness(ReadyFor::FullCopy, false)?;
         let prune =
             || node.store.disk().delete_old_backups(dir.to_owned(), node.config.backup.keep);
         // If `backup.keep` was lowered because the disk is full, this makes room. An error must not

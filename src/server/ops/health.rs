@@ -17,7 +17,7 @@ use kvs_client::api::manifest::{FollowerReport, HEARTBEAT};
 use kvs_cluster::site::Site;
 use kvs_core::model::{Key, Prefix};
 use kvs_core::proto::site::SiteFault;
-use kvs_store::{Duty, Obstacle, StorageError, Unfit};
+use kvs_store::{NotReady, ReadyFor, StorageError, StorageFault};
 
 const LOOK_EVERY: Duration = Duration::from_secs(5);
 /// A follower that is merely being restarted misses fewer.
@@ -58,11 +58,11 @@ impl Ops {
             if let Ok(Ok(faults)) = look {
                 stored = faults;
             }
-            let of_disk = match self.store().check_fitness(Duty::Hub, false) {
-                Err(Unfit::Storage(Obstacle::Full | Obstacle::Low { .. })) => {
+            let of_disk = match self.store().check_readiness(ReadyFor::Sites, false) {
+                Err(NotReady::Storage(StorageFault::Full | StorageFault::Low { .. })) => {
                     Some(SiteFault::DiskFull)
                 }
-                Err(Unfit::Storage(_) | Unfit::Hanging | Unfit::Unreadable) => {
+                Err(NotReady::Storage(_) | NotReady::Hanging | NotReady::Unreadable) => {
                     Some(SiteFault::DiskFailing)
                 }
                 _ => None,

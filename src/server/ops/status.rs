@@ -21,7 +21,7 @@ use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp, quoted};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats, TokenStats};
 use kvs_store::backup::BackupError;
-use kvs_store::{Duty, NodeMode, Obstacle, Unfit};
+use kvs_store::{NodeMode, NotReady, ReadyFor, StorageFault};
 
 /// The damage itself would name keys to any token.
 const UNREPAIRED: &str = "some keys cannot be read until this node reaches a peer; see its log";
@@ -88,7 +88,7 @@ impl<'a> NodeStatus<'a> {
         if self.is_last_resort() {
             return Ok(self.health("readable", self.unready()));
         }
-        self.ops.node.check_fitness(Duty::Serve)?;
+        self.ops.node.check_readiness(ReadyFor::Writes)?;
         Ok(self.health("ready", None))
     }
 
@@ -118,8 +118,8 @@ impl<'a> NodeStatus<'a> {
     /// together, and a balancer must not block the deletes that cure that.
     fn is_last_resort(self) -> bool {
         let node = &self.ops.node;
-        let verdict = node.store.check_fitness(Duty::Serve, *node.syncing.borrow());
-        matches!(verdict, Err(Unfit::Storage(Obstacle::Low { .. })))
+        let verdict = node.store.check_readiness(ReadyFor::Writes, *node.syncing.borrow());
+        matches!(verdict, Err(NotReady::Storage(StorageFault::Low { .. })))
             && node.config.clustering_enabled
             && !node.quorum.has_fit_peer(&node.syncing_members.borrow())
     }
@@ -127,7 +127,7 @@ impl<'a> NodeStatus<'a> {
     /// Fails unless this node can serve reads.
     pub(crate) fn readable(self) -> Result<Health, Error> {
         self.ops.check_running()?;
-        self.ops.node.check_fitness(Duty::Read)?;
+        self.ops.node.check_readiness(ReadyFor::Reads)?;
         // Reads fail while storage is being reopened.
         self.ops.store().disk().check_readable()?;
         let replication = Some(self.replication());
@@ -154,7 +154,7 @@ impl<'a> NodeStatus<'a> {
     }
 
     fn unready(self) -> Option<Unready> {
-        self.ops.node.check_fitness(Duty::Serve).err().map(|error| Unready {
+        self.ops.node.check_readiness(ReadyFor::Writes).err().map(|error| Unready {
             code: error.code.info().name.to_owned(),
             detail: error.detail.into_owned(),
         })
@@ -253,7 +253,7 @@ async fn status(node: &Handles) -> Cluster {
         api::MemberBody { unseen: store.unseen(member.id), ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
-    let has_data = node.check_fitness(Duty::Hold).is_ok();
+    let has_data = node.check_readiness(ReadyFor::FullCopy).is_ok();
     let cluster = Cluster {
         cluster_id: node.cluster_id,
         node: node_body(node, describe(me, MemberState::Alive), room),
@@ -352,7 +352,10 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
     let stalled = node.store.disk().is_backup_stalled().then(|| BackupError::Stalled.to_string());
     Node {
         member,
-        unready: node.check_fitness(Duty::Serve).err().map(|error| error.detail.into_owned()),
+        unready: node
+            .check_readiness(ReadyFor::Writes)
+            .err()
+            .map(|error| error.detail.into_owned()),
         syncing,
         waits_for: if syncing { waits_for.borrow().clone() } else { String::new() },
         clock_error,
@@ -415,18 +418,19 @@ impl Handles {
     }
 
     /// Fails if this node is unfit for `duty`.
-    pub(super) fn check_fitness(&self, duty: Duty) -> Result<(), Error> {
-        let verdict = self.store.check_fitness(duty, *self.syncing.borrow());
+    pub(super) fn check_readiness(&self, purpose: ReadyFor) -> Result<(), Error> {
+        let verdict = self.store.check_readiness(purpose, *self.syncing.borrow());
         // Only its hub can tell a site that its clock is wrong.
-        let of_hub = || clock_error(self).filter(|_| duty == Duty::Serve).map(Unfit::Clock);
+        let of_hub =
+            || clock_error(self).filter(|_| purpose == ReadyFor::Writes).map(NotReady::Clock);
         let Some(unfit) = verdict.err().or_else(of_hub) else {
-            return if duty == Duty::Serve { self.check_caught_up() } else { Ok(()) };
+            return if purpose == ReadyFor::Writes { self.check_caught_up() } else { Ok(()) };
         };
         let code = match unfit {
-            Unfit::Storage(Obstacle::Full | Obstacle::Low { .. }) => Code::StorageFull,
-            Unfit::Storage(_) | Unfit::Hanging | Unfit::Unreadable => Code::Overloaded,
-            Unfit::Syncing | Unfit::Foreign(_) | Unfit::Clock(_) => Code::Syncing,
-            Unfit::Leaving => Code::ShuttingDown,
+            NotReady::Storage(StorageFault::Full | StorageFault::Low { .. }) => Code::StorageFull,
+            NotReady::Storage(_) | NotReady::Hanging | NotReady::Unreadable => Code::Overloaded,
+            NotReady::Syncing | NotReady::Foreign(_) | NotReady::Clock(_) => Code::Syncing,
+            NotReady::Leaving => Code::ShuttingDown,
         };
         Err(Error::new(code, unfit.to_string()))
     }

@@ -10,7 +10,7 @@ use super::{Maintenance, Store};
 use crate::engine::{Family, StorageError};
 use crate::format::meta;
 use crate::state::disk::{CHECK_EVERY, MIB, whole_mib};
-use crate::types::{Obstacle, Unfit, WriteError};
+use crate::types::{NotReady, StorageFault, WriteError};
 use kvs_core::model::status::StorageRoom;
 use kvs_runtime::blocking;
 use kvs_runtime::telemetry::EngineStats;
@@ -35,8 +35,8 @@ pub struct Disk<'a> {
 impl Disk<'_> {
     /// Returns the reason if storage is not accepting writes.
     #[must_use]
-    pub fn obstacle(self) -> Option<Obstacle> {
-        self.store.shared.disk().obstacle()
+    pub fn fault(self) -> Option<StorageFault> {
+        self.store.shared.disk().fault()
     }
 
     /// Tells the store whether this member would soon serve again after a repair that loses records.
@@ -67,12 +67,12 @@ impl Disk<'_> {
     /// Returns the reason if merges are paused for lack of space. A later session catches up on the
     /// missed records.
     #[must_use]
-    pub fn merge_pause(self) -> Option<Obstacle> {
+    pub fn merge_pause(self) -> Option<StorageFault> {
         self.store
             .shared
             .disk()
-            .obstacle()
-            .filter(|why| matches!(why, Obstacle::Low { .. } | Obstacle::Full))
+            .fault()
+            .filter(|why| matches!(why, StorageFault::Low { .. } | StorageFault::Full))
     }
 
     /// Measures disk usage by listing the data directory.
@@ -82,7 +82,7 @@ impl Disk<'_> {
         let free_bytes = engine.free_bytes();
         let used_bytes = engine.used_bytes();
         StorageRoom {
-            writable: self.obstacle().is_none(),
+            writable: self.fault().is_none(),
             free_bytes: free_bytes.unwrap_or_default().map(whole_mib),
             used_bytes: used_bytes.unwrap_or_default().map(|used| used.next_multiple_of(MIB)),
         }
@@ -94,7 +94,7 @@ impl Disk<'_> {
     /// Fails on a storage error or while storage is being reopened.
     pub fn check_readable(self) -> Result<(), StorageError> {
         if self.store.shared.disk().fails_reads() {
-            return Err(StorageError::Engine(Unfit::Unreadable.to_string()));
+            return Err(StorageError::Engine(NotReady::Unreadable.to_string()));
         }
         // This only finds out whether the engine is open. The probes judge the disk.
         let read = || self.store.shared.engine.get(Family::Meta, meta::IDENTITY.as_bytes());

@@ -9,7 +9,7 @@ use super::Maintenance;
 use crate::engine::{Family, StorageError};
 use crate::repair::damage::only;
 use crate::state::disk::CHECK_EVERY;
-use crate::types::{Obstacle, WriteError};
+use crate::types::{StorageFault, WriteError};
 use crate::write::sweep::{SWEEP_EVERY, Swept, drop_dead, drop_histories, mark_expired};
 
 /// The limit of the exponential backoff after a failure.
@@ -43,7 +43,7 @@ impl Maintenance {
             loop {
                 self.store.shared.clock.tick(pause).await;
                 let is_low =
-                    matches!(self.store.shared.disk().obstacle(), Some(Obstacle::Low { .. }));
+                    matches!(self.store.shared.disk().fault(), Some(StorageFault::Low { .. }));
                 let has_garbage = std::mem::take(&mut self.store.shared.disk().has_garbage);
                 // Expiry only changes the feed, and dropping a dead record only the fingerprint.
                 let state = Some((self.store.feed().position(), self.store.fingerprint()));

@@ -241,7 +241,7 @@ impl Shared {
         let unsaved = records.saturating_sub(self.saved_tree.lock().records);
         records > self.settings.unsaved_records_max
             && unsaved > limit
-            && self.disk().obstacle().is_none()
+            && self.disk().fault().is_none()
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use crate::engine::StorageError;
-use crate::types::Obstacle;
+use crate::types::StorageFault;
 use kvs_runtime::telemetry::Metrics;
 
 pub(crate) const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -30,9 +30,9 @@ pub(crate) fn whole_mib(bytes: u64) -> u64 {
 pub(crate) struct DiskState {
     free_bytes_min: u64,
     /// The result of the latest disk check: `Gone` or `Low`.
-    checked: Option<Obstacle>,
+    checked: Option<StorageFault>,
     /// Set while the writer is reopening storage: `Full`, `Failed` or `Damaged`.
-    pub recovering: Option<Obstacle>,
+    pub recovering: Option<StorageFault>,
     /// How much more can be stored before the disk counts as low.
     pub headroom: u64,
     /// Set when dead records were dropped to make room, which takes a compaction too.
@@ -70,21 +70,21 @@ impl DiskState {
         }
     }
 
-    pub(crate) fn obstacle(&self) -> Option<Obstacle> {
-        if self.checked == Some(Obstacle::Gone) {
+    pub(crate) fn fault(&self) -> Option<StorageFault> {
+        if self.checked == Some(StorageFault::Gone) {
             self.checked
         } else {
             self.recovering.or(self.checked)
         }
     }
 
-    pub(crate) fn low(&self) -> Option<Obstacle> {
-        self.checked.filter(|checked| matches!(checked, Obstacle::Low { .. }))
+    pub(crate) fn low(&self) -> Option<StorageFault> {
+        self.checked.filter(|checked| matches!(checked, StorageFault::Low { .. }))
     }
 
     /// Whether optional work may use a third of the free space, and leave the reserve alone.
     pub(crate) fn has_room_to_spare(&self) -> bool {
-        self.obstacle().is_none() && self.headroom >= self.free_bytes_min
+        self.fault().is_none() && self.headroom >= self.free_bytes_min
     }
 
     pub(crate) fn note_values(&mut self, (added, dropped): (u64, u64)) {
@@ -97,13 +97,13 @@ impl DiskState {
 
     pub(crate) fn set_recovering(&mut self, why: Option<&StorageError>) {
         self.recovering = why.map(|why| match why {
-            StorageError::Full(_) => Obstacle::Full,
-            why if why.is_damage() => Obstacle::Damaged,
-            _ => Obstacle::Failed,
+            StorageError::Full(_) => StorageFault::Full,
+            why if why.is_damage() => StorageFault::Damaged,
+            _ => StorageFault::Failed,
         });
-        let is_damaged = self.postpones_repair || self.recovering == Some(Obstacle::Damaged);
+        let is_damaged = self.postpones_repair || self.recovering == Some(StorageFault::Damaged);
         self.metrics.storage_damaged.set(is_damaged.into());
-        self.metrics.storage_writable.set(self.obstacle().is_none().into());
+        self.metrics.storage_writable.set(self.fault().is_none().into());
     }
 
     pub(crate) fn end_batch(&mut self, has_written: bool, now: Instant) {
@@ -133,7 +133,7 @@ impl DiskState {
         let was_low = self.low().is_some();
         let free_bytes_min = self.free_bytes_min;
         self.checked = match free_bytes {
-            Err(_) => Some(Obstacle::Gone),
+            Err(_) => Some(StorageFault::Gone),
             Ok(None) => None,
             Ok(Some(free_bytes)) => {
                 let shown = i64::try_from(whole_mib(free_bytes)).unwrap_or(i64::MAX);
@@ -142,10 +142,10 @@ impl DiskState {
                 let margin = if was_low { free_bytes_min / 8 } else { 0 };
                 let needed = free_bytes_min.saturating_add(margin);
                 self.headroom = free_bytes.saturating_sub(needed);
-                if free_bytes < needed { Some(Obstacle::Low { free_bytes_min }) } else { None }
+                if free_bytes < needed { Some(StorageFault::Low { free_bytes_min }) } else { None }
             }
         };
-        self.metrics.storage_writable.set(self.obstacle().is_none().into());
+        self.metrics.storage_writable.set(self.fault().is_none().into());
         if !was_low && let Some(low) = self.low() {
             tracing::error!("the disk is almost full: {low}");
         } else if was_low && self.checked.is_none() {
@@ -162,22 +162,22 @@ mod tests {
     fn low_space_has_a_margin_and_a_missing_directory_takes_priority() {
         let metrics = Metrics::new();
         let mut disk = DiskState::new(800, metrics.clone());
-        let low = Some(Obstacle::Low { free_bytes_min: 800 });
+        let low = Some(StorageFault::Low { free_bytes_min: 800 });
         for (free, expected) in [(800, None), (799, low), (899, low), (900, None), (800, None)] {
             disk.update(Ok(Some(free)));
-            assert_eq!((disk.obstacle(), disk.low()), (expected, expected), "{free}");
+            assert_eq!((disk.fault(), disk.low()), (expected, expected), "{free}");
             assert_eq!(metrics.storage_writable.get(), i64::from(expected.is_none()));
         }
         let failed = StorageError::Engine("a test".to_owned());
         disk.set_recovering(Some(&failed));
-        assert_eq!(disk.obstacle(), Some(Obstacle::Failed));
+        assert_eq!(disk.fault(), Some(StorageFault::Failed));
         disk.update(Ok(Some(1)));
         disk.set_recovering(Some(&StorageError::Full("a test".to_owned())));
-        assert_eq!(disk.obstacle(), Some(Obstacle::Full));
+        assert_eq!(disk.fault(), Some(StorageFault::Full));
         disk.update(Err(&failed));
-        assert_eq!((disk.obstacle(), disk.low()), (Some(Obstacle::Gone), None));
+        assert_eq!((disk.fault(), disk.low()), (Some(StorageFault::Gone), None));
         disk.update(Ok(None));
         disk.set_recovering(None);
-        assert_eq!(disk.obstacle(), None, "an engine without a disk");
+        assert_eq!(disk.fault(), None, "an engine without a disk");
     }
 }

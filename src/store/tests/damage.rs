@@ -301,7 +301,7 @@ async fn a_rebuild_ends_all_sessions_and_resets_watchers() {
     assert!(matches!(exchange.finish().await, Err(ExchangeError::Reopened)));
     assert!(!store.sessions().context().contains(Dot::new(1, 1)));
     assert!(watcher.next().await.is_err(), "it is told to read its keys again");
-    assert!(store.disk().obstacle().is_none() && store.counts().keys == 3002);
+    assert!(store.disk().fault().is_none() && store.counts().keys == 3002);
     stop.cancel();
 }
 

@@ -152,7 +152,7 @@ pub(crate) fn charge(header: &Header, bytes_left: &mut usize) -> Result<(), Writ
 
 /// Why storage is not accepting writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Obstacle {
+pub enum StorageFault {
     /// The data directory is missing or has been replaced. Reads may fail too.
     Gone,
     /// The disk is full.
@@ -168,7 +168,7 @@ pub enum Obstacle {
     Damaged,
 }
 
-impl fmt::Display for Obstacle {
+impl fmt::Display for StorageFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Gone => f.write_str(
@@ -197,7 +197,7 @@ impl fmt::Display for Obstacle {
 
 /// What is wrong with a node.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum NotReady {
     /// It is empty, or has only a part of the data.
     #[error("this node is waiting for its initial sync")]
     Syncing,
@@ -206,7 +206,7 @@ pub enum Unfit {
     Foreign(String),
     /// Its storage takes no writes.
     #[error("{0}")]
-    Storage(Obstacle),
+    Storage(StorageFault),
     /// A commit has not returned.
     #[error("this node's disk is not responding; check the device and the system's log")]
     Hanging,
@@ -227,7 +227,7 @@ pub enum Unfit {
 pub enum BackupError {
     /// The node may lack data, and its backup would push out a good one.
     #[error(transparent)]
-    Unfit(#[from] Unfit),
+    NotReady(#[from] NotReady),
     /// A backup with this name already exists.
     #[error("{0} already exists; choose another name")]
     Exists(PathBuf),

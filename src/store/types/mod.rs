@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use error::{BackupError, Obstacle, Unfit, WriteError};
+pub use error::{BackupError, NotReady, StorageFault, WriteError};
 use kvs_core::model::patch::{Allowance, Patch, PatchError};
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{

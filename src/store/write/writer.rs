@@ -21,7 +21,7 @@ use crate::batch::{CommitError, Pending, WriteBatch};
 use crate::engine::StorageError;
 use crate::shared::Shared;
 use crate::state::disk::{CHECK_AFTER_BYTES, CHECK_EVERY};
-use crate::types::{Obstacle, WriteError};
+use crate::types::{StorageFault, WriteError};
 use kvs_runtime::blocking;
 
 /// A batch stops taking jobs once it has read and written this many bytes.
@@ -205,7 +205,7 @@ impl Writer {
     fn check_disk(&mut self) -> Result<(), StorageError> {
         let now = self.shared.clock.instant();
         let is_due = self.disk_checked_at.is_none_or(|at| now - at >= CHECK_EVERY);
-        let is_gone = self.shared.disk().obstacle() == Some(Obstacle::Gone);
+        let is_gone = self.shared.disk().fault() == Some(StorageFault::Gone);
         if is_due || is_gone || self.bytes_since_check >= CHECK_AFTER_BYTES {
             self.bytes_since_check = 0;
             self.disk_checked_at = Some(now);

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt as _;
 use kvs_core::model::Key;
-use kvs_store::Duty;
+use kvs_store::ReadyFor;
 use serde_json::Value;
 use tokio::time::Instant;
 use tower::ServiceExt as _;
@@ -203,7 +203,7 @@ impl Run {
     fn flaw(&self, slot: usize, keys: &[Key]) -> Option<String> {
         let (up, node) = (self.up(slot), &self.world.nodes[slot]);
         // A backup is a copy of the disk.
-        if let Err(unfit) = up.store.check_fitness(Duty::Hold, !up.serves()) {
+        if let Err(unfit) = up.store.check_readiness(ReadyFor::FullCopy, !up.serves()) {
             return Some(format!("node {slot} makes no backup: {unfit}"));
         }
         let watcher = node.mirror.as_ref().expect("each node has a watcher");

@@ -10,7 +10,7 @@ use kvs_core::model::status::VoterState;
 use kvs_core::model::{Condition, ContentType, Expected, Key, Receipt};
 use kvs_runtime::clock::Clock;
 use kvs_store::repair::repair;
-use kvs_store::{Change, Duty, Lifetime, StorageError, Write, WriteError};
+use kvs_store::{Change, Lifetime, ReadyFor, StorageError, Write, WriteError};
 use tokio::time::{Instant, sleep};
 
 use super::clients::list;
@@ -501,7 +501,7 @@ fn others_move_on(sicken: impl Fn(&Node)) {
                 sicken(&cluster.0.nodes[0]);
             });
             sleep(4 * SECOND).await;
-            assert!(cluster.node(0).store.check_fitness(Duty::Serve, false).is_err());
+            assert!(cluster.node(0).store.check_readiness(ReadyFor::Writes, false).is_err());
             for node in (0..4).map(|slot| cluster.node(slot)) {
                 let status = node.quorum.status().await.expect("there are voters");
                 assert_eq!((status.voters[0].state, status.voting()), (VoterState::Unfit, 2));

@@ -41,7 +41,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
-use kvs_store::{Duty, Obstacle, Store, Unfit};
+use kvs_store::{NotReady, ReadyFor, StorageFault, Store};
 use site_table::SiteTable;
 pub use status::{SiteState, SiteView};
 
@@ -234,15 +234,17 @@ impl Hub {
     /// Fails if sites would be better off with another member. They are told no details.
     fn check_fit(&self) -> Result<(), CloseReason> {
         let is_syncing = *self.0.node.syncing.borrow();
-        let why = match self.store().check_fitness(Duty::Hub, is_syncing) {
+        let why = match self.store().check_readiness(ReadyFor::Sites, is_syncing) {
             Ok(()) if !self.directory().is_stale => return Ok(()),
-            Err(Unfit::Syncing | Unfit::Foreign(_)) => "it is still syncing",
-            Err(Unfit::Storage(Obstacle::Full | Obstacle::Low { .. })) => "its disk is full",
-            Ok(()) | Err(Unfit::Storage(_) | Unfit::Hanging | Unfit::Unreadable) => {
+            Err(NotReady::Syncing | NotReady::Foreign(_)) => "it is still syncing",
+            Err(NotReady::Storage(StorageFault::Full | StorageFault::Low { .. })) => {
+                "its disk is full"
+            }
+            Ok(()) | Err(NotReady::Storage(_) | NotReady::Hanging | NotReady::Unreadable) => {
                 "its storage has failed"
             }
-            Err(Unfit::Clock(_)) => "its clock is in doubt",
-            Err(Unfit::Leaving) => "it is leaving the cluster",
+            Err(NotReady::Clock(_)) => "its clock is in doubt",
+            Err(NotReady::Leaving) => "it is leaving the cluster",
         };
         Err(CloseReason::Refused(format!("it serves no sites, because {why}")))
     }

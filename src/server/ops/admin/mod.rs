@@ -26,7 +26,7 @@ use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::system::TokenId;
 use kvs_core::proto::system::revocations::kept_for;
 use kvs_store::backup::{self, BackupError};
-use kvs_store::{Duty, NodeMode, StorageError};
+use kvs_store::{NodeMode, ReadyFor, StorageError};
 
 /// How long a client waits for the session that it has asked for. The session itself continues.
 const SYNC_WAIT: Duration = Duration::from_secs(300);
@@ -166,7 +166,7 @@ impl Admin {
             return Err(Error::bad(detail));
         }
         self.ops.check_serving()?;
-        self.ops.node.check_fitness(Duty::Hold)?;
+        self.ops.node.check_readiness(ReadyFor::FullCopy)?;
         let (ops, dir, name) = (self.ops.clone(), dir.to_owned(), path.clone());
         let began = self.ops.clock().instant();
         let made = self.in_turn(&self.ops.admin_queues.backups, async move {

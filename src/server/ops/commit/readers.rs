@@ -21,8 +21,8 @@ use kvs_core::proto::context::{CausalContext, Run};
 use kvs_store::audit::RejectedAccess;
 use kvs_store::feed::{Feed, FeedPosition, Scope};
 use kvs_store::{
-    ChildEntry, ChildPlace, Counts, Disk, Duty, Entry, OverQuota, Page, Revision, SiteReport,
-    SiteReports, StorageError, Store, StoredSystemSet, Superseded, SupersededPage, Unfit,
+    ChildEntry, ChildPlace, Counts, Disk, Entry, NotReady, OverQuota, Page, ReadyFor, Revision,
+    SiteReport, SiteReports, StorageError, Store, StoredSystemSet, Superseded, SupersededPage,
     WriteAdmission, WriteError,
 };
 
@@ -263,8 +263,12 @@ impl StoreReader {
         self.0.counts()
     }
 
-    pub(in crate::ops) fn check_fitness(&self, duty: Duty, is_syncing: bool) -> Result<(), Unfit> {
-        self.0.check_fitness(duty, is_syncing)
+    pub(in crate::ops) fn check_readiness(
+        &self,
+        purpose: ReadyFor,
+        is_syncing: bool,
+    ) -> Result<(), NotReady> {
+        self.0.check_readiness(purpose, is_syncing)
     }
 
     pub(in crate::ops) fn clock_error(&self) -> Option<String> {

@@ -11,7 +11,7 @@ use crate::format::merkle::leaf_sums;
 use crate::format::{Body, KeyBounds, RangeSums, Stored};
 use crate::shared::Caching;
 use crate::state::tree;
-use crate::types::{Entry, Obstacle, Page, Scope, WriteError};
+use crate::types::{Entry, Page, Scope, StorageFault, WriteError};
 use kvs_core::model::site::covers;
 use kvs_core::model::{Header, Key, Prefix, SiteScope};
 use kvs_core::proto::merkle::{LEAF_RECORDS, Sum};
@@ -140,7 +140,7 @@ impl Store {
     /// Returns `false` if the writer has failed.
     async fn settle(&self, range: KeyBounds<'_>) -> bool {
         // During a repair, the writer would not even reject the barrier.
-        if !matches!(self.disk().obstacle(), None | Some(Obstacle::Low { .. })) {
+        if !matches!(self.disk().fault(), None | Some(StorageFault::Low { .. })) {
             return false;
         }
         // A sweep stops being due while its keys still count as changing, so the order matters.
