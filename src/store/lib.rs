@@ -13,7 +13,7 @@
 //! | [`Votes`] | the quorum and its strong keys |
 //! | [`HubSide`], [`SiteSide`], [`SharedRanges`] | the exchange between a site and its hub |
 //! | [`Clocks`] | clocks that may be wrong |
-//! | [`Feed`] | watching changes |
+//! | [`feed::Feed`] | watching changes |
 //! | [`LossReports`] | writes that have lost a merge |
 //! | [`StoredSystemSet`] | revocations and gossip keys |
 //! | [`WriteAdmission`], [`Disk`] | whether the node takes writes, and whether it can |
@@ -76,10 +76,10 @@ pub use format::{LostWrite, QuorumView};
 pub use kvs_core::model::status::NodeMode;
 pub use repair::damage::{Damage, visit_values};
 pub use repair::verify;
-pub use sites::on_site::FollowResult;
+pub use sites::on_site::HubMergeResult;
 pub use state::{OverQuota, Usage, identity};
 pub use types::{
-    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, NotReady, Operation,
+    CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult, NotReady, Operation,
     OperationResult, Outcome, Page, PatchChange, Revision, Settings, StorageFault, Superseded,
     SupersededPage, Txn, TxnDone, Write, WriteError,
 };

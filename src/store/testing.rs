@@ -9,12 +9,12 @@ use parking_lot::Mutex;
 
 use crate::engine::memory::Memory;
 use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
-use crate::format::Check;
+use crate::format::Verifier;
 use crate::format::reports;
 use crate::state::CachedMeta;
 use crate::state::CausalState;
+use crate::state::FeedWindow;
 use crate::state::Tree;
-use crate::state::Window;
 use crate::{Change, Lifetime, Store, Write};
 use kvs_core::model::{Condition, ContentType, Expected, Header, Key};
 
@@ -36,7 +36,7 @@ impl Store {
             let root = *self.shared.root.lock();
             assert_eq!(root, scanned.root(engine), "the root does not match the records");
             assert_eq!(
-                Window::load(engine).expect("the feed can be read"),
+                FeedWindow::load(engine).expect("the feed can be read"),
                 *self.shared.feed.window()
             );
             let saved = self.shared.saved_tree.lock().check_invariants(engine, &tree);
@@ -44,13 +44,13 @@ impl Store {
             let cached = self.shared.cached_meta();
             let stored = CachedMeta::load(engine).expect("the meta entries can be read");
             let marker =
-                stored.marker.vouch(self.shared.settings.merkle_key, tree.merkle.root().all);
+                stored.marker.verify_sum(self.shared.settings.merkle_key, tree.merkle.root().all);
             let marker = marker.expect("the last commit left these records");
-            let CachedMeta { due, let_go_from, .. } = cached;
-            assert_eq!(CachedMeta { marker, let_go_from, due, ..stored }, cached);
+            let CachedMeta { due, discarded_from, .. } = cached;
+            assert_eq!(CachedMeta { marker, discarded_from, due, ..stored }, cached);
             let mut problems = Vec::new();
             let mut report = |found| problems.push(found);
-            let mut check = Check::new(engine, &|_| {}, &mut report);
+            let mut check = Verifier::new(engine, &|_| {}, &mut report);
             reports::verify(&mut check).expect("the reports can be read");
             assert_eq!(problems, []);
             let stored = CausalState::load(engine).expect("the context can be read");

@@ -336,7 +336,7 @@ impl Node {
         let (store, writer) = match opened {
             Ok(opened) => opened,
             Err(_) if self.disk.failures() != failures => return None,
-            Err(OpenError::SentAway(_)) => return None,
+            Err(OpenError::Duplicate(_)) => return None,
             Err(error) => panic!("the store does not open what it wrote: {error}"),
         };
         self.was_started = true;

@@ -297,7 +297,7 @@ fn a_node_that_doubts_its_clock_confirms_no_other() {
         world.end_faults().await;
         world.agree().await;
         assert!(
-            world.up().all(|up| up.store.clocks().high_ahead().is_none()),
+            world.up().all(|up| up.store.clocks().high_water_lead().is_none()),
             "{}",
             world.describe()
         );

@@ -11,7 +11,7 @@ use crate::words::count;
 use kvs_store::StorageError;
 use kvs_store::backup::{check_manifest, refuse_backup};
 use kvs_store::rocks::{Rocks, RocksSettings, database_dir};
-use kvs_store::verify::{ClusterKeys, Disagreement, REPAIR, Verified, verify as verify_all};
+use kvs_store::verify::{ClusterKeys, Inconsistency, REPAIR, Verified, verify as verify_all};
 
 /// How offline commands open a database.
 pub(crate) const SETTINGS: RocksSettings =
@@ -86,8 +86,8 @@ pub(crate) fn open(dir: &Path, verb: &str) -> Result<Rocks> {
     })
 }
 
-fn show(found: &Disagreement, out: &mut Output<'_>) -> Result {
-    let Disagreement { family, key, problem, advice } = found;
+fn show(found: &Inconsistency, out: &mut Output<'_>) -> Result {
+    let Inconsistency { family, key, problem, advice } = found;
     let part = family.name();
     let json = json!({ "part": part, "key": key, "problem": problem, "advice": advice });
     let name = if key.is_empty() { String::new() } else { format!(" {key}") };

@@ -354,7 +354,7 @@ impl QuorumShared {
                     let advice = self.explain_foreign(channel);
                     tracing::warn!("{advice}");
                     if is_newcomer {
-                        self.store.votes().note_foreign(advice);
+                        self.store.votes().note_foreign_quorum(advice);
                     }
                 }
             }

@@ -383,7 +383,7 @@ impl Quorum {
             None
         };
         let values = self.0.read(|config| config.register(first), Selection::Keys(keys)).await?;
-        let done = self.0.store.txn_on(txn, values).await?;
+        let done = self.0.store.txn_on_values(txn, values).await?;
         if is_waiting && !done.failed.is_empty() {
             return Err(WriteError::NotYet(None).into());
         }
@@ -410,7 +410,7 @@ impl Quorum {
                 return Err(WriteError::ReadOnly.into());
             }
             let answer = self.0.decide(|config| config.register(&key), &request).await?;
-            let store = author.map_or_else(|| store.clone(), |author| store.by(author));
+            let store = author.map_or_else(|| store.clone(), |author| store.with_author(author));
             let audit = store.votes().audit(&request.task, &answer);
             if let Some(Err(error)) = self.0.unless_hanging(audit).await {
                 tracing::warn!(%error, "cannot add a strong write to the audit log");
@@ -612,7 +612,7 @@ impl QuorumShared {
     /// Waits until this node's replica shows what a request has written. If that fails, replication
     /// brings it.
     async fn update_replica(&self, answer: &Answer) {
-        self.unless_hanging(self.store.votes().take_published(answer.records.clone())).await;
+        self.unless_hanging(self.store.votes().merge_published(answer.records.clone())).await;
     }
 
     /// Decides a request as a voter. Returns `None` if it has had no effect, and has to be made again.

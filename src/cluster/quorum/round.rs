@@ -536,7 +536,7 @@ impl QuorumShared {
     }
 
     pub(super) async fn count_start(&self) -> Result<&u64, WriteError> {
-        self.start.get_or_try_init(|| self.store.votes().count_start()).await
+        self.start.get_or_try_init(|| self.store.votes().next_incarnation()).await
     }
 
     fn count_attempt(&self, outcome: &'static str) {

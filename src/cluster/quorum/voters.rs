@@ -431,7 +431,7 @@ impl QuorumShared {
         sync().await.map_err(QuorumError::NoQuorum)?;
 
         let (mut registers, latest) =
-            store.votes().survey_replica().await.map_err(WriteError::Failed)?;
+            store.votes().summarize_replica().await.map_err(WriteError::Failed)?;
         registers.extend(store.votes().accepted_ballots().into_keys());
         let first = Arc::new(VoterConfig {
             floor: latest.max(before.config.floor),
@@ -620,7 +620,7 @@ impl QuorumShared {
             let request = VoterRequest { config, kind: RequestKind::Fetch { from, known } };
             if let VoterReply::Page(page) = self.call(source, &request).await {
                 next = page.next;
-                self.store.votes().take_page(config, page).await?;
+                self.store.votes().adopt_page(config, page).await?;
             }
         }
         Ok(())
@@ -639,7 +639,7 @@ impl QuorumShared {
             if self.store.check_readiness(ReadyFor::Writes, *self.syncing.borrow()).is_err() {
                 continue;
             }
-            let mut unsettled = self.store.votes().unsettled();
+            let mut unsettled = self.store.votes().registers_needing_round();
             if self.store.votes().has_accepted_config().await.map_err(WriteError::Failed)? {
                 unsettled.insert(Register::CONFIG, None);
             }

@@ -166,7 +166,7 @@ impl Replication {
         peers.tasks.spawn(publish_connected(shared.clone()));
         let mut waits = shared.is_syncing();
         self.metrics.syncing.set(i64::from(waits));
-        if !waits && !self.store.sessions().is_filled() {
+        if !waits && !self.store.sessions().is_bootstrapped() {
             peers.start_serving();
         }
         let config::SyncConfig { interval, bootstrap_wait, serve_alone, .. } = self.settings;

@@ -25,7 +25,7 @@ use kvs_core::proto::reconcile::{Replica, SessionError};
 use kvs_core::proto::wire::bulk::Bulk;
 use kvs_core::proto::wire::{self, HeaderOnly, OfferMessage, PushAnswer};
 use kvs_store::feed::{Cause, FeedEntry};
-use kvs_store::{Applied, StorageError, Store};
+use kvs_store::{MergeResult, StorageError, Store};
 
 /// The limit on the writes that wait in one lane. Further writes are left to a session.
 const QUEUED_MAX: usize = 4096;
@@ -233,7 +233,7 @@ impl Requester for IncomingOffer<'_> {
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-    ) -> Result<Applied, StreamError> {
+    ) -> Result<MergeResult, StreamError> {
         // The sender's clock may have jumped since the offer, and only a later write would show that.
         let timestamps = records.iter().map(|(_, it)| it.header.version.timestamp);
         let now = timestamps.filter(|at| *at > self.latest).fold(self.sender_time(), Ord::max);

@@ -27,7 +27,7 @@ use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::reconcile::Replica;
 use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
 use kvs_store::feed::{Cause, FeedEntry, FeedReader, Missed};
-use kvs_store::{Applied, StorageError, Store};
+use kvs_store::{MergeResult, StorageError, Store};
 
 /// A frame with this many records is a sign of load. Unless it was large, the next one waits for
 /// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
@@ -169,7 +169,7 @@ impl<'a> Pusher<'a> {
         let version = reports.version();
         let is_due = self.reports_told.is_none_or(|(told, next)| told != version && now >= next);
         if is_due && self.connection.link.protocol() >= 10 {
-            let Ok(count) = reports.count_some().await else { return Ok(()) };
+            let Ok(count) = reports.count_capped().await else { return Ok(()) };
             self.reports_told = Some((version, now + PAUSE));
             send(&mut self.stream, &Push::LostWrites(count)).await?;
         }
@@ -380,7 +380,7 @@ async fn merge_frame(
     shared: &Shared,
     now: Timestamp,
     records: Vec<Pushed>,
-) -> Result<Applied, StreamError> {
+) -> Result<MergeResult, StreamError> {
     let replaced: Vec<Dot> = records.iter().filter_map(|record| record.replaced).collect();
     let mut whole = Vec::new();
     let mut headers = Vec::new();
@@ -401,7 +401,7 @@ pub(super) async fn merge_pushed(
     records: Vec<(Key, Record)>,
     headers: Vec<(Key, Header)>,
     replaced: Vec<Dot>,
-) -> Result<Applied, StreamError> {
+) -> Result<MergeResult, StreamError> {
     if !shared.store.clocks().accepts_push(now) {
         return Err(StreamError::Clocks);
     }
@@ -416,7 +416,7 @@ pub(super) fn answer_push(
     shared: &Shared,
     connection: &PeerConnection,
     count: u64,
-    merged: Result<Applied, StreamError>,
+    merged: Result<MergeResult, StreamError>,
 ) -> Result<PushAnswer, StreamError> {
     shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
     match merged {
@@ -426,7 +426,7 @@ pub(super) fn answer_push(
             shared.metrics.pushes_untaken.inc_by(count);
             connection.request_session();
         }
-        Err(StreamError::Write(_)) if shared.store.disk().merge_pause().is_some() => {
+        Err(StreamError::Write(_)) if shared.store.disk().merge_pause_reason().is_some() => {
             // A session will deliver these once there is disk space.
             shared.metrics.merges_paused.inc_by(count);
         }

@@ -152,7 +152,7 @@ impl Pull<'_> {
         shared.compared_clocks(id, clock, arrived - start.at);
         // We could store little of what we received. Sessions that peers start still fetch our
         // records and deliver their deletes, which is why we need the peer's clock regardless.
-        if let Some(why) = shared.store.disk().merge_pause() {
+        if let Some(why) = shared.store.disk().merge_pause_reason() {
             return Err(StreamError::Paused(why));
         }
         if !shared.await_clocks(clock).await {

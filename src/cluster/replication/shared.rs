@@ -93,7 +93,7 @@ impl Shared {
 
     /// Permanently marks the initial sync as complete.
     pub(super) async fn serve(&self) -> Result<(), WriteError> {
-        self.store.sessions().set_filled().await?;
+        self.store.sessions().mark_bootstrapped().await?;
         self.metrics.syncing.set(0);
         if self.syncing.send_if_modified(std::mem::take) {
             // Peers in their own initial sync are waiting for this summary.

@@ -48,7 +48,7 @@ pub(super) async fn check_values(
 
 /// Converts a merge error. While the disk is full, that is reported as the cause.
 pub(super) fn merge_error(store: &Store, error: ExchangeError) -> StreamError {
-    store.disk().merge_pause().map_or(error.into(), StreamError::Paused)
+    store.disk().merge_pause_reason().map_or(error.into(), StreamError::Paused)
 }
 
 /// The reason a stream ended early. Records that were already merged are kept.

@@ -24,7 +24,7 @@ use kvs_core::model::{Header, Key, Record};
 use kvs_core::proto::reconcile::SessionLimits;
 use kvs_core::proto::wire::bulk::{self, Bulk, PartRecord, SessionMessage};
 use kvs_core::proto::wire::{self, HeaderOnly, Request, Response, WireRecord};
-use kvs_store::{Applied, Exchange};
+use kvs_store::{Exchange, MergeResult};
 
 /// The limit on the parts of one message. An honest peer sends a quarter of this.
 const PARTS_BYTES_MAX: usize = 4 << 20;
@@ -178,7 +178,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     fn arrived(&mut self, record: WireRecord) {
         self.unmerged.push(record);
         // While merging is paused, only the complete message can say what to do.
-        if self.merge_at.is_none() && self.shared.store.disk().merge_pause().is_none() {
+        if self.merge_at.is_none() && self.shared.store.disk().merge_pause_reason().is_none() {
             self.merge_at = Some(self.shared.clock.instant() + SLOW / 2);
         }
     }
@@ -201,7 +201,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-    ) -> Result<Applied, StreamError> {
+    ) -> Result<MergeResult, StreamError> {
         let present = headers.iter().filter_map(|(key, it)| Some((key.clone(), it.clone()?)));
         let mut present: BTreeMap<_, _> = present.collect();
         let applied = self.merge(records, headers).await?;
@@ -257,7 +257,7 @@ impl<Out: SessionMessage, In: Inbound> Requester for Transfer<'_, Out, In> {
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-    ) -> Result<Applied, StreamError> {
+    ) -> Result<MergeResult, StreamError> {
         let whole = records.iter().map(|(_, record)| &record.header);
         self.shared.check_time(whole.chain(headers.iter().filter_map(|(_, it)| it.as_ref())))?;
         let applied = self.exchange.apply(records, headers).await;

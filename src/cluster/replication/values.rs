@@ -27,7 +27,7 @@ use kvs_core::model::{Content, Dot, Header, Key, NodeId, Record};
 use kvs_core::proto::reconcile::{Replica, SessionError};
 use kvs_core::proto::wire::bulk::{Bulk, WantedValue};
 use kvs_core::proto::wire::{self, FRAME_BYTES_MAX, HeaderOnly, WireRecord};
-use kvs_store::{Applied, Exchange, StorageError, Store};
+use kvs_store::{Exchange, MergeResult, StorageError, Store};
 
 const CHUNK_BYTES: usize = 16 << 10;
 /// The target size of the values that are asked for at once. It matches a stream's window.
@@ -111,7 +111,7 @@ pub(super) trait Requester {
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-    ) -> Result<Applied, StreamError>;
+    ) -> Result<MergeResult, StreamError>;
 }
 
 /// Returns once the `requester` has merged, for each of the `named` records, either the record itself

@@ -140,7 +140,8 @@ impl Node {
         let has_departed = CancellationToken::new();
         let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
         let is_member = matches!(transport, Transport::Member(_));
-        let syncing = watch::Sender::new(is_member && has_sources && !store.sessions().is_filled());
+        let syncing =
+            watch::Sender::new(is_member && has_sources && !store.sessions().is_bootstrapped());
         let (quorum, runner) =
             Quorum::new(&store, &me, &config, &clock, &metrics, syncing.subscribe());
         if !matches!(transport, Transport::Site(..)) {
@@ -456,7 +457,7 @@ fn start_site(
         metrics: state.metrics.clone(),
         settings: state.config.sync.clone(),
         software: state.me.software.clone(),
-        syncing: watch::Sender::new(!store.sessions().is_filled()),
+        syncing: watch::Sender::new(!store.sessions().is_bootstrapped()),
         waits_for: watch::Sender::default(),
     };
     state.syncing = site.syncing.subscribe();

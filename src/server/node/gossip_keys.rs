@@ -117,7 +117,7 @@ impl KeyRotation {
         }
         // A new node may learn of a rotation before it has any connections, and must not complete it
         // alone.
-        if all.len() > 1 || self.store.sessions().is_filled() {
+        if all.len() > 1 || self.store.sessions().is_bootstrapped() {
             // Confirm only after publishing the keyring, so that gossip already accepts the key.
             keys.confirm(self.me, &self.in_use, &all);
         }

@@ -41,7 +41,7 @@ use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::AuditSettings;
 use kvs_store::backup::refuse_backup;
 use kvs_store::identity::OpenError;
-use kvs_store::repair::{check_commits, heal};
+use kvs_store::repair::{auto_repair, check_commits};
 use kvs_store::rocks::{Rocks, RocksSettings, database_dir};
 use kvs_store::writer::Writer;
 use kvs_store::{Pinned, Settings, Store};
@@ -227,7 +227,7 @@ async fn serve(
     if join.is_some() {
         // The saved time may be far ahead, and would fail the first tokens. After an error, the sweep
         // tries again and logs the cause.
-        let _ = store.site().take_machine_time().await;
+        let _ = store.site().sync_to_machine_clock().await;
     }
     let mut tasks = Tasks::default();
     let mut certificates = Vec::from_iter(sockets.as_ref().and_then(|s| s.peer.certificates()));
@@ -400,7 +400,7 @@ fn open_store(
                 tracing::error!(%why, "found damage; repairing the database");
             }
             let healed = Rocks::open_damaged(&database, rocks)
-                .and_then(|engine| heal(&engine, clock, cluster.is_some()));
+                .and_then(|engine| auto_repair(&engine, clock, cluster.is_some()));
             match healed {
                 Ok(_) => open(),
                 Err(error) if error.is_damage() => {

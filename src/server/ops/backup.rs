@@ -61,7 +61,7 @@ impl<'a> Backups<'a> {
         if !node.store.has_other_voters() {
             return Groups::Own;
         }
-        if node.store.disk().merge_pause().is_some() {
+        if node.store.disk().merge_pause_reason().is_some() {
             return Groups::Unknown;
         }
         let read = async {

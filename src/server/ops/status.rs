@@ -234,7 +234,7 @@ impl<'a> NodeStatus<'a> {
 /// Takes the snapshot that both `/cluster` and `/metrics` report.
 async fn status(node: &Handles) -> Cluster {
     let Handles { store, me, clock, .. } = node;
-    let (room, counts) = store.blocking(|store| (store.disk().room(), store.counts())).await;
+    let (room, counts) = store.blocking(|store| (store.disk().space(), store.counts())).await;
     let members = all_members(&node.members.borrow(), me);
     let peers = node.peers.borrow().clone();
     let fingerprint = store.fingerprint();

@@ -193,7 +193,8 @@ impl Watch {
 
     /// Puts off `ready` until the end of every commit that a read may have seen.
     async fn replay_all_that_was_read(&mut self) {
-        self.stage = WatchStage::Replay(Box::pin(self.ops.store().feed().settled_position()).await);
+        self.stage =
+            WatchStage::Replay(Box::pin(self.ops.store().feed().position_after_barrier()).await);
     }
 
     /// Starts a mirror's list, and returns the value of the key that has the prefix's name.

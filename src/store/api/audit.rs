@@ -15,7 +15,7 @@ const FLUSH_EVERY: Duration = Duration::from_secs(1);
 impl Store {
     /// Returns a handle whose writes are attributed to `author` in the audit log.
     #[must_use]
-    pub fn by(&self, author: Arc<Author>) -> Self {
+    pub fn with_author(&self, author: Arc<Author>) -> Self {
         Self { author: Some(author), ..self.clone() }
     }
 

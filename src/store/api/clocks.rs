@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use super::Store;
-use crate::clocks::trust::advanced;
+use crate::clocks::trust::extrapolate;
 use crate::clocks::{ClockState, ClockVote, Jump, PeerClock, SkewCheck, VoterTime, trust};
 use crate::format::GcHorizon;
 use crate::shared::Shared;
@@ -111,7 +111,7 @@ impl<'a> Clocks<'a> {
     /// Whether a peer's timestamp is early enough that new writes cannot run out of timestamps.
     #[must_use]
     pub fn accepts_timestamp(self, at: Timestamp) -> bool {
-        at < trust::ceiling(self.state().clock.now())
+        at < trust::peer_timestamp_limit(self.state().clock.now())
     }
 
     /// Returns the time by this node and those of the other voters' `clocks` that agree with it. One
@@ -188,7 +188,7 @@ impl<'a> Clocks<'a> {
     /// Whether a site whose machine shows `theirs` may take its time from this member. A peer must have
     /// confirmed that, unless it has never had one.
     #[must_use]
-    pub fn is_reference_for(self, theirs: Timestamp) -> bool {
+    pub fn is_time_source_for(self, theirs: Timestamp) -> bool {
         let state @ ClockState { rules, clock, .. } = self.state();
         if self.has_had_peer() {
             let peer_clock = self.store.shared.causal_state.lock().stamps.peer_clock;
@@ -200,7 +200,7 @@ impl<'a> Clocks<'a> {
         let jump = state.jump(now, self.gc_horizon());
         let setback = *state.before_setback.lock();
         let setback =
-            setback.map(|it| Jump { from: it.0, expected: advanced(it, clock.instant()) });
+            setback.map(|it| Jump { from: it.0, expected: extrapolate(it, clock.instant()) });
         let step = setback.or(jump).filter(|it| !rules.are_close(it.expected, now));
         step.filter(|it| rules.is_plausible(it.from)).is_none_or(|Jump { from, expected }| {
             !rules.are_close(theirs, expected) && expected.since(from) >= JUMP_PROBATION
@@ -217,7 +217,7 @@ impl<'a> Clocks<'a> {
     /// How far [`Self::high_water`] is ahead of the clock, if that exceeds the drift that nodes
     /// tolerate.
     #[must_use]
-    pub fn high_ahead(self) -> Option<Duration> {
+    pub fn high_water_lead(self) -> Option<Duration> {
         let ahead = self.high_water().since(self.store.shared.now());
         (ahead > self.state().rules.drift_max).then_some(ahead)
     }

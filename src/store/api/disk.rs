@@ -67,7 +67,7 @@ impl Disk<'_> {
     /// Returns the reason if merges are paused for lack of space. A later session catches up on the
     /// missed records.
     #[must_use]
-    pub fn merge_pause(self) -> Option<StorageFault> {
+    pub fn merge_pause_reason(self) -> Option<StorageFault> {
         self.store
             .shared
             .disk()
@@ -77,7 +77,7 @@ impl Disk<'_> {
 
     /// Measures disk usage by listing the data directory.
     #[must_use]
-    pub fn room(self) -> StorageRoom {
+    pub fn space(self) -> StorageRoom {
         let engine = self.store.shared.engine.as_ref();
         let free_bytes = engine.free_bytes();
         let used_bytes = engine.used_bytes();

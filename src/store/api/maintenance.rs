@@ -7,7 +7,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::Maintenance;
 use crate::engine::{Family, StorageError};
-use crate::repair::damage::only;
+use crate::repair::damage::key_range;
 use crate::state::disk::CHECK_EVERY;
 use crate::types::{StorageFault, WriteError};
 use crate::write::sweep::{SWEEP_EVERY, Swept, drop_dead, drop_histories, mark_expired};
@@ -154,7 +154,7 @@ impl Maintenance {
             if bytes < SCRUB_STEP_BYTES {
                 return ControlFlow::Continue(());
             }
-            next = Some(only(key).end);
+            next = Some(key_range(key).end);
             ControlFlow::Break(())
         });
         match read {
@@ -171,7 +171,7 @@ impl Maintenance {
     pub(crate) async fn sweep(&self) -> Result<Swept, WriteError> {
         let job = self.store.run(Some("sweep"), |batch| {
             let mut swept = Swept::default();
-            if !batch.follow_machine()? {
+            if !batch.sync_to_machine_clock()? {
                 return Ok(Swept { more: true, ..swept });
             }
             batch.advance_horizon();

@@ -48,7 +48,7 @@ pub struct Store {
     may_be_shed: bool,
     /// Whether this handle's writes repeat an attempt that may have reached some node.
     is_retry: bool,
-    /// See [`Self::unless`].
+    /// See [`Self::cancel_if`].
     is_cancelled: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
 }
 
@@ -107,7 +107,7 @@ impl Store {
     /// writer. Until then, a request can queue for a long time to have its values compared or
     /// patched. A cancelled request fails with [`WriteError::ShuttingDown`].
     #[must_use]
-    pub fn unless(self, is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+    pub fn cancel_if(self, is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { is_cancelled: Some(Arc::new(is_cancelled)), ..self }
     }
 
@@ -129,7 +129,7 @@ impl Store {
     pub fn counts(&self) -> Counts {
         let Counts { keys, tombstones } = self.shared.root.lock().counts;
         // A sweep may have run between the two reads.
-        let due = self.shared.count_due().unwrap_or_default().min(keys);
+        let due = self.shared.count_unswept().unwrap_or_default().min(keys);
         Counts { keys: keys - due, tombstones: tombstones + due }
     }
 

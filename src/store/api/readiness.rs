@@ -27,7 +27,7 @@ pub enum ReadyFor {
 }
 
 impl Store {
-    /// Checks that this node is ready for a `purpose`. Only its caller knows whether it `is_syncing`.
+    /// Checks that this node is ready for a `purpose`. The caller knows whether it `is_syncing`.
     ///
     /// # Errors
     /// Returns the first problem that rules out the purpose.

@@ -64,7 +64,7 @@ impl LossReports<'_> {
     ///
     /// # Errors
     /// Fails on a storage error.
-    pub async fn count_some(self) -> Result<u32, StorageError> {
+    pub async fn count_capped(self) -> Result<u32, StorageError> {
         let count = |store: &Store| {
             let (mut count, first) = (0, store.shared.cached_meta().reports.first);
             log::read(store.shared.engine.as_ref(), FAMILY, first, |_, raw| {

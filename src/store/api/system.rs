@@ -48,7 +48,7 @@ impl StoredSystemSet<'_> {
         self,
         change: impl FnOnce(&mut SystemSet, Timestamp) -> T,
     ) -> Result<T, WriteError> {
-        let _turn = self.store.shared.system.turn.lock().await;
+        let _guard = self.store.shared.system.update_lock.lock().await;
         let old = self.current();
         let mut set = (*old).clone();
         let result = change(&mut set, self.store.shared.now());

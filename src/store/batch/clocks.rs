@@ -124,7 +124,7 @@ impl WriteBatch<'_> {
         }
         let latest = self.totals().latest;
         let slower_clock = self.now.min(reading.0);
-        self.totals().raise(latest.max(slower_clock));
+        self.totals().raise_high_water(latest.max(slower_clock));
         // Otherwise a restart could restamp a record that a peer already has.
         self.pending.stores_totals |= latest > self.shared.causal_state.lock().stored.high_water;
         Ok(true)

@@ -48,7 +48,7 @@ impl WriteBatch<'_> {
 
     /// Whether a strong record's register has an earlier write that this member has not seen. If the
     /// record were removed, nothing would keep that write from bringing back an older value.
-    pub(crate) fn follows_gap(&self, key: &Key, header: &Header) -> bool {
+    pub(crate) fn is_after_gap(&self, key: &Key, header: &Header) -> bool {
         let Dot { actor, counter } = header.dot;
         let is_of_register = || {
             let config = self.shared.votes.view().config;
@@ -62,7 +62,7 @@ impl WriteBatch<'_> {
     }
 
     /// Adds a write to the context.
-    pub(crate) fn see(&mut self, dot: Dot) {
+    pub(crate) fn mark_seen(&mut self, dot: Dot) {
         if !self.context.contains(dot) {
             self.pending.seen.insert(dot);
         }
@@ -94,7 +94,7 @@ impl WriteBatch<'_> {
             }
         }
         self.pending.stamps.last = Some(dot);
-        self.see(dot);
+        self.mark_seen(dot);
     }
 
     /// Updates the context and totals when a key's record changes from `old` to `new`.
@@ -104,7 +104,7 @@ impl WriteBatch<'_> {
             // Keeping the dot of a removed record stops peers from bringing it back. A site leaves that
             // to its hub.
             if new.is_none_or(|new| new.header.dot != old.header.dot) && !self.shared.is_site() {
-                self.see(old.header.dot);
+                self.mark_seen(old.header.dot);
             }
             let totals = self.totals();
             totals.dead_bytes = totals.dead_bytes.saturating_sub(old.dead_bytes(key.as_bytes()));
@@ -143,10 +143,10 @@ impl WriteBatch<'_> {
 
     /// Whether this member can take a write without exceeding the cap on the runs of its site.
     pub(crate) fn has_room_for(&self, dot: Dot) -> bool {
-        self.fits(Run(dot, dot), cap(&self.shared.settings, &self.context))
+        self.has_room_for_run(Run(dot, dot), site_runs_max(&self.shared.settings, &self.context))
     }
 
-    pub(crate) fn fits(&self, run: Run, cap: usize) -> bool {
+    pub(crate) fn has_room_for_run(&self, run: Run, cap: usize) -> bool {
         let Some(site) = SiteNumber::of_actor(run.0.actor) else { return true };
         let parts = [&*self.context, &self.pending.seen];
         // Runs that this batch joins only make room for the next batch.
@@ -165,12 +165,12 @@ impl WriteBatch<'_> {
 }
 
 /// The limit on the runs of one site. It shrinks before all sites together can fill the context.
-pub(crate) fn cap(settings: &Settings, context: &CausalContext) -> usize {
+pub(crate) fn site_runs_max(settings: &Settings, context: &CausalContext) -> usize {
     let is_nearly_full = context.len() > RUNS_STORED_MAX / 4 * 3;
     if is_nearly_full { settings.site_runs_max.min(FLOOR_RUNS) } else { settings.site_runs_max }
 }
 
 /// Claims stop at half the cap, so that the gaps between waiting writes cannot block new ones.
-pub(crate) fn cap_for_claims(settings: &Settings, context: &CausalContext) -> usize {
-    cap(settings, context) / 2
+pub(crate) fn claimed_runs_max(settings: &Settings, context: &CausalContext) -> usize {
+    site_runs_max(settings, context) / 2
 }

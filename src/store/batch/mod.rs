@@ -81,7 +81,7 @@ pub(crate) struct Pending {
     // The remaining fields only feed metrics.
     pub reported: Vec<Causal>,
     pub collected: u64,
-    pub let_go: u64,
+    pub discarded: u64,
 }
 
 impl Pending {

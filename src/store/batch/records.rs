@@ -39,7 +39,7 @@ impl WriteBatch<'_> {
     /// Announces an expiry, and reports the write as lost if a clock correction cut it short.
     pub(crate) fn announce_expiry(&mut self, key: &Key, stored: &Stored) {
         if self.skew_check().was_cut_short(stored) || self.was_cut_short_on_site(stored) {
-            self.report(key, stored, None, Causal::Unknown);
+            self.report_lost(key, stored, None, Causal::Unknown);
         }
         self.announce(key, &stored.header, Cause::Expiry);
     }
@@ -292,7 +292,11 @@ impl WriteBatch<'_> {
 
     /// Whether this is a site that has to keep a dead record until its hub has dropped it. That is
     /// so unless the history shows that no write in the record's line has ever left the site.
-    pub(crate) fn keeps_dead(&mut self, key: &Key, dead: &Stored) -> Result<bool, StorageError> {
+    pub(crate) fn must_keep_dead_record(
+        &mut self,
+        key: &Key,
+        dead: &Stored,
+    ) -> Result<bool, StorageError> {
         if !self.shared.is_site() {
             return Ok(false);
         }
@@ -318,7 +322,7 @@ impl WriteBatch<'_> {
             flags.replaced_same_timestamp =
                 old.header.version.timestamp == header.version.timestamp;
             if let Some(causal) = causal {
-                self.report(key, old, Some(&header), causal);
+                self.report_lost(key, old, Some(&header), causal);
             }
         }
         self.put(key, Draft { header, value, flags }, cause);

@@ -18,7 +18,7 @@ use kvs_core::proto::wire;
 
 impl WriteBatch<'_> {
     /// Reports the current record of `key` as lost. The caller must then replace or remove it.
-    pub(crate) fn report(
+    pub(crate) fn report_lost(
         &mut self,
         key: &Key,
         lost: &Stored,
@@ -94,7 +94,7 @@ impl WriteBatch<'_> {
             if log.len() == 0 || log.bytes + needed <= self.shared.settings.superseded_bytes_max {
                 break;
             }
-            let number = self.oldest_let_go().unwrap_or(log.first);
+            let number = self.oldest_discarded_report().unwrap_or(log.first);
             let raw = self.overlay.get_or_fail(FAMILY, &log::entry_key(number)).unwrap_or_default();
             let value_size = match StoredReport::of_entry(&raw).transpose() {
                 Some(Ok(old)) if new == Causal::LetGo && old.causal != new => return false,
@@ -111,7 +111,8 @@ impl WriteBatch<'_> {
                 }
                 None => None,
             };
-            let first = if number == log.first { self.report_from(number + 1) } else { log.first };
+            let first =
+                if number == log.first { self.first_report_from(number + 1) } else { log.first };
             let log = &mut self.pending.cached_meta.reports;
             if let Some(value_size) = value_size {
                 log.detach(&mut self.overlay, FAMILY, &value_key(number), value_size);
@@ -122,22 +123,22 @@ impl WriteBatch<'_> {
         true
     }
 
-    fn oldest_let_go(&mut self) -> Option<u64> {
-        let CachedMeta { reports: log, let_go_from, .. } = self.pending.cached_meta;
-        let mut number = self.report_from(let_go_from.max(log.first));
+    fn oldest_discarded_report(&mut self) -> Option<u64> {
+        let CachedMeta { reports: log, discarded_from, .. } = self.pending.cached_meta;
+        let mut number = self.first_report_from(discarded_from.max(log.first));
         while number < log.next {
             let raw = self.overlay.get_or_fail(FAMILY, &log::entry_key(number))?;
             if StoredReport::decode(&raw).is_ok_and(|report| report.causal == Causal::LetGo) {
                 break;
             }
-            number = self.report_from(number + 1);
+            number = self.first_report_from(number + 1);
         }
-        self.pending.cached_meta.let_go_from = number;
+        self.pending.cached_meta.discarded_from = number;
         (number < log.next).then_some(number)
     }
 
     /// The number of the first entry from `number` on, or the next number if there is none.
-    fn report_from(&mut self, mut number: u64) -> u64 {
+    fn first_report_from(&mut self, mut number: u64) -> u64 {
         let end = self.pending.cached_meta.reports.next;
         let committed_end = self.shared.cached_meta().reports.next;
         while number < end && self.overlay.get_or_fail(FAMILY, &log::entry_key(number)).is_none() {
@@ -199,7 +200,7 @@ impl WriteBatch<'_> {
     }
 
     /// Whether this node has to report it if the write is lost.
-    pub(crate) fn is_at_stake(&self, write: &Header) -> bool {
+    pub(crate) fn must_report_if_lost(&self, write: &Header) -> bool {
         self.is_local(write) && write.expires_at.is_none_or(|at| at > self.now)
     }
 
@@ -211,7 +212,7 @@ impl WriteBatch<'_> {
         winner: &Header,
         is_unseen: bool,
     ) -> Option<Causal> {
-        if is_same_write(lost, winner) || !self.is_at_stake(lost) {
+        if is_same_write(lost, winner) || !self.must_report_if_lost(lost) {
             return None;
         }
         // Ancestors are forgotten when there are too many, and when a key is written again after its

@@ -53,14 +53,14 @@ impl WriteBatch<'_> {
         let keys = self.find_keys(usize::MAX, is_wrong)?;
         for key in &keys {
             if let Some(old) = self.current(key)? {
-                self.renumber(key, &old);
+                self.assign_new_dot(key, &old);
             }
         }
         Ok(keys.len())
     }
 
     /// Stores the current record of `key` again under this node's next dot, and forgets its old one.
-    pub(crate) fn renumber(&mut self, key: &Key, old: &Stored) {
+    pub(crate) fn assign_new_dot(&mut self, key: &Key, old: &Stored) {
         let mut stamp = self.stamp(Some(old.header.version.uuid), false);
         stamp.flags = LocalFlags { expired: false, ..old.flags };
         let header = Header { dot: stamp.dot, origin: stamp.identity.node, ..old.header.clone() };

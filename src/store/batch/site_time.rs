@@ -39,7 +39,7 @@ impl WriteBatch<'_> {
 
     /// Saves a site's time when that is due, and follows its machine's clock while it is offline.
     /// Returns `false` if it has to be called again.
-    pub(crate) fn follow_machine(&mut self) -> Result<bool, StorageError> {
+    pub(crate) fn sync_to_machine_clock(&mut self) -> Result<bool, StorageError> {
         let clocks = &self.shared.clocks;
         let Some((site, old)) = clocks.site.as_ref().zip(self.site_time()) else { return Ok(true) };
         let saved = self.shared.causal_state.lock().stored.clock;
@@ -57,7 +57,7 @@ impl WriteBatch<'_> {
             }
             return Ok(true);
         }
-        self.correct(time)
+        self.correct_time(time)
     }
 
     /// Once the `time` is checked, the step to it has dealt with the unchecked lifetimes.
@@ -69,7 +69,7 @@ impl WriteBatch<'_> {
     }
 
     /// Makes a correction, or else a part of the work for it. Returns whether it is done.
-    pub(crate) fn correct(&mut self, time: SiteTime) -> Result<bool, StorageError> {
+    pub(crate) fn correct_time(&mut self, time: SiteTime) -> Result<bool, StorageError> {
         let Some(old) = self.site_time() else { return Ok(true) };
         let (from, to) = (self.now, time.started_at.plus(self.uptime));
         if to.distance(from) >= TOLERANCE && !self.adapt_lifetimes(Step { from, to })? {
@@ -102,7 +102,7 @@ impl WriteBatch<'_> {
         for key in &doomed {
             let Some(old) = self.current(key)? else { continue };
             let flags = LocalFlags { ends_early: true, ..old.flags };
-            self.restate(key, old.header.clone(), flags, step.from);
+            self.update_lifetime(key, old.header.clone(), flags, step.from);
         }
         if doomed.len() >= RESTAMPED_MAX {
             return Ok(false);
@@ -117,7 +117,7 @@ impl WriteBatch<'_> {
             // Otherwise restamping would take the lifetime for one of the old clock, and move it again.
             let set_at = step.moved(old.lifetime_set_at());
             let flags = LocalFlags { lifetime_set_at: Some(set_at), ..old.flags };
-            self.restate(key, Header { expires_at, ..old.header.clone() }, flags, step.to);
+            self.update_lifetime(key, Header { expires_at, ..old.header.clone() }, flags, step.to);
             // It may be the step back that is wrong.
             if step.to < step.from {
                 self.mark_unchecked(set_at.minus(TOLERANCE));
@@ -127,7 +127,7 @@ impl WriteBatch<'_> {
     }
 
     /// Stores a value again under the same version, as of the time `now`.
-    fn restate(&mut self, key: &Key, header: Header, flags: LocalFlags, now: Timestamp) {
+    fn update_lifetime(&mut self, key: &Key, header: Header, flags: LocalFlags, now: Timestamp) {
         let flags = LocalFlags { expired: !header.is_live(now), ..flags };
         let cause = if flags.expired { Cause::Expiry } else { Cause::Client };
         self.put(key, Draft { header, value: NewValue::Restamped, flags }, cause);

@@ -35,7 +35,7 @@ use site_time::MachineError;
 pub(crate) use site_time::{OwnLifetime, Remedy, SiteTime, Step};
 pub(crate) use trust::ClockRules;
 pub use trust::{ClockReading, ClockVote};
-use trust::{ClockTally, advanced};
+use trust::{ClockTally, extrapolate};
 
 /// A longer time between two processes is treated as a jump of the clock.
 const DOWNTIME_MAX: Duration = Duration::from_secs(30 * 86_400);
@@ -148,7 +148,7 @@ impl ClockState {
     /// Whether this node may exchange data with the peer that gave `reading`, while the local clock
     /// shows `clock`.
     pub(crate) fn confirms(&self, reading: ClockReading, clock: Timestamp) -> bool {
-        let peer = advanced(reading, self.clock.instant());
+        let peer = extrapolate(reading, self.clock.instant());
         self.rules.clocks_agree(clock, peer) && self.error(clock).is_none()
     }
 
@@ -164,10 +164,10 @@ impl ClockState {
     }
 
     /// Whether a lifetime has reached its `end` by `now`, but not by the clocks that outnumber this one.
-    pub(crate) fn hides(&self, end: Timestamp, now: Timestamp) -> bool {
+    pub(crate) fn expires_prematurely(&self, end: Timestamp, now: Timestamp) -> bool {
         end <= now
             && self.error(self.clock.now()).is_some()
-            && self.readings().into_iter().any(|peer| advanced(peer, self.clock.instant()) < end)
+            && self.readings().into_iter().any(|peer| extrapolate(peer, self.clock.instant()) < end)
     }
 
     /// Returns what [`Totals::before_jump`] has to be while the clock shows `now`.
@@ -183,12 +183,12 @@ impl ClockState {
     pub(crate) fn jump(&self, now: Timestamp, horizon: Timestamp) -> Option<Jump> {
         let instant = self.clock.instant();
         let mut baseline = self.baseline.lock();
-        let expected = advanced(*baseline, instant).max(horizon);
+        let expected = extrapolate(*baseline, instant).max(horizon);
         if self.rules.is_far_ahead(now, expected) {
             return Some(Jump { from: baseline.0, expected });
         }
         let mut before = self.before_setback.lock();
-        if self.rules.is_far_ahead(advanced(*baseline, instant), now) {
+        if self.rules.is_far_ahead(extrapolate(*baseline, instant), now) {
             before.get_or_insert(*baseline);
         }
         before.take_if(|(_, at)| instant - *at > SETBACK_PROBATION);
@@ -199,7 +199,7 @@ impl ClockState {
     /// See `Clocks::error`.
     pub(crate) fn error(&self, clock: Timestamp) -> Option<String> {
         let instant = self.clock.instant();
-        let peers = self.peers.lock().values().map(|it| advanced(it.reading, instant)).collect();
+        let peers = self.peers.lock().values().map(|it| extrapolate(it.reading, instant)).collect();
         self.rules.error(clock, peers)
     }
 

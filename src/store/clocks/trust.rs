@@ -17,7 +17,7 @@ const VOTE_TIME_MAX: Duration = Duration::from_secs(12);
 pub type ClockReading = (Timestamp, Instant);
 
 /// What the clock that gave `reading` shows at `instant`, unless it has been stepped since.
-pub(crate) fn advanced((shown, at): ClockReading, instant: Instant) -> Timestamp {
+pub(crate) fn extrapolate((shown, at): ClockReading, instant: Instant) -> Timestamp {
     shown.plus(instant - at)
 }
 
@@ -111,7 +111,7 @@ fn outnumbered(local: Timestamp, mut peers: Vec<Timestamp>, drift: Duration) -> 
 /// A peer can raise the high-water mark to just below any limit, and this node's next writes would
 /// then exceed a fixed one. This limit rises by 250,000 timestamps a second, which is faster than a
 /// cluster writes, and slow enough to stay below [`Timestamp::MAX`] for any plausible clock.
-pub(crate) fn ceiling(now: Timestamp) -> Timestamp {
+pub(crate) fn peer_timestamp_limit(now: Timestamp) -> Timestamp {
     Timestamp::YEAR_2201.plus(now.since(EARLIEST) / 4)
 }
 

@@ -51,7 +51,7 @@ pub enum OpenError {
          or rename this one. To use this one, stop both, and run `kvs repair` on this directory. If \
          a voter was copied, first see \"A voter was copied\" in deploy/docs/RUNBOOKS.md"
     )]
-    SentAway(String),
+    Duplicate(String),
     /// The directory belongs to a different cluster.
     #[error(
         "the data directory belongs to cluster {found}, but gossip.key_file or the join string is \

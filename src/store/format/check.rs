@@ -18,7 +18,7 @@ pub(super) const HARMLESS: &str = "it wastes disk space but is otherwise harmles
 
 /// An inconsistency in the stored data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Disagreement {
+pub struct Inconsistency {
     /// The affected family.
     pub family: Family,
     /// The record's key or the entry's name. Empty if the whole family is affected.
@@ -53,10 +53,10 @@ pub struct Verified {
 }
 
 /// A verification in progress.
-pub(crate) struct Check<'a> {
+pub(crate) struct Verifier<'a> {
     pub engine: &'a dyn Engine,
     progress: &'a dyn Fn(u64),
-    report: &'a mut dyn FnMut(Disagreement),
+    report: &'a mut dyn FnMut(Inconsistency),
     pub merkle_key: Option<ElementKey>,
     /// The stored context, once it has been read successfully.
     pub context: Option<Arc<CausalContext>>,
@@ -64,11 +64,11 @@ pub(crate) struct Check<'a> {
     pub done: Verified,
 }
 
-impl<'a> Check<'a> {
+impl<'a> Verifier<'a> {
     pub(crate) fn new(
         engine: &'a dyn Engine,
         progress: &'a dyn Fn(u64),
-        report: &'a mut dyn FnMut(Disagreement),
+        report: &'a mut dyn FnMut(Inconsistency),
     ) -> Self {
         let done = Verified::default();
         Self { engine, progress, report, merkle_key: None, context: None, entries_read: 0, done }
@@ -105,7 +105,7 @@ impl<'a> Check<'a> {
         self.done.found += 1;
         let key = String::from_utf8_lossy(key).into_owned();
         let problem = problem.to_owned();
-        (self.report)(Disagreement { family, key, problem, advice });
+        (self.report)(Inconsistency { family, key, problem, advice });
     }
 
     /// Unwraps `result`, or reports its error.

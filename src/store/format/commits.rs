@@ -106,7 +106,7 @@ impl CommitMarker {
     }
 
     /// Calls [`Self::check`], and returns the marker that later commits build on.
-    pub(crate) fn vouch(self, key: [u8; 32], sum: Sum) -> Result<Self, StorageError> {
+    pub(crate) fn verify_sum(self, key: [u8; 32], sum: Sum) -> Result<Self, StorageError> {
         self.check(Some(&ElementKey::new(&key)), sum)?;
         Ok(Self { records: Some(RecordSum { key, sum }), ..self })
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::check::{Check, REPAIR};
+use super::check::{REPAIR, Verifier};
 use super::overlay::Overlay;
 use super::stored::Stored;
 use super::{meta, scan_while};
@@ -39,7 +39,7 @@ pub(crate) struct Totals {
 }
 
 impl Totals {
-    pub(crate) fn raise(&mut self, high_water: Timestamp) {
+    pub(crate) fn raise_high_water(&mut self, high_water: Timestamp) {
         self.high_water = self.high_water.max(high_water);
     }
 
@@ -51,7 +51,7 @@ impl Totals {
     pub(crate) fn add(&mut self, key: &Key, stored: &Stored) {
         let timestamp = stored.header.version.timestamp;
         if !stored.flags.unconfirmed {
-            self.raise(timestamp);
+            self.raise_high_water(timestamp);
         }
         self.latest = self.latest.max(timestamp);
         self.dead_bytes = self.dead_bytes.saturating_add(stored.dead_bytes(key.as_bytes()));
@@ -111,14 +111,14 @@ pub(crate) fn put_run(overlay: &mut Overlay<'_>, Run(first, last): Run) {
 }
 
 /// Checks that the context is readable, and keeps it for [`verify_record`].
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     check.context = Some(read_context(check.engine)?.0.into());
     Ok(())
 }
 
 /// Checks that a local write is in the context. Records from peers, which are always marked
 /// `named`, may be added later.
-pub(super) fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
+pub(super) fn verify_record(check: &mut Verifier<'_>, key: &Key, stored: &Stored) {
     let Some(context) = &check.context else { return };
     // A site's context has only its unsent writes.
     let is_members = SiteNumber::of_node(stored.header.origin).is_none();
@@ -129,7 +129,7 @@ pub(super) fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
 }
 
 /// Compares the stored totals with the `actual` ones, computed from all records.
-pub(super) fn verify_totals(check: &mut Check<'_>, actual: Totals) {
+pub(super) fn verify_totals(check: &mut Verifier<'_>, actual: Totals) {
     const ADVICE: &str = "dead records may be dropped too early or too late; live values are safe";
     let name = meta::TOTALS.as_bytes();
     let stored = meta::get(check.engine, meta::TOTALS);

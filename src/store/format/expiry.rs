@@ -6,7 +6,7 @@
 //! | `expired` | values marked as expired | `expires_at` |
 //! | `tombstones` | deleted keys | time of deletion |
 
-use super::check::Check;
+use super::check::Verifier;
 use super::overlay::Overlay;
 use super::scan_while;
 use super::stored::Stored;
@@ -78,7 +78,7 @@ pub(crate) fn update_indexes(
 }
 
 /// Checks that every entry of an index points to a matching record.
-pub(crate) fn verify(check: &mut Check<'_>, family: Family) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>, family: Family) -> Result<(), StorageError> {
     const ADVICE: &str = "no action is needed; the node drops the entry when it becomes due";
     check.each(family, &[], None, |check, entry, _| {
         let Some((at, key)) = split_key(entry) else {
@@ -98,7 +98,7 @@ pub(crate) fn verify(check: &mut Check<'_>, family: Family) -> Result<(), Storag
 }
 
 /// Checks that a record is listed in its index.
-pub(super) fn verify_record(check: &mut Check<'_>, key: &Key, stored: &Stored) {
+pub(super) fn verify_record(check: &mut Verifier<'_>, key: &Key, stored: &Stored) {
     const ADVICE: &str = "reads are correct, but the sweep skips the key until it is written again";
     let Some((family, at)) = stored.index() else { return };
     let problem = match check.engine.get(family, &expiry_key(at, key)) {

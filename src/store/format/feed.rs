@@ -9,7 +9,7 @@ use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use bytes::Bytes;
 
-use super::check::Check;
+use super::check::Verifier;
 use super::codec::{FORMAT, Reader, put_number, put_slice};
 use super::stored::Stored;
 use super::{header, log, meta};
@@ -133,7 +133,7 @@ pub(crate) type StoredEpoch = (u64, u64, Option<String>);
 const ADVICE: &str = "records are not affected, but clients watching this node must reread them";
 
 /// Checks that the feed has no gaps and that each key's last change matches its record.
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     let (_, begin, _) = check.meta::<StoredEpoch>(meta::FEED_EPOCH).unwrap_or_default();
     // Hashing the keys saves memory. A collision only skips one comparison.
     let hash = |key: &Key| BuildHasherDefault::<DefaultHasher>::new().hash_one(key);
@@ -167,7 +167,7 @@ pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
     })
 }
 
-fn verify_last_change(check: &mut Check<'_>, entry: &FeedEntry) -> Result<(), StorageError> {
+fn verify_last_change(check: &mut Verifier<'_>, entry: &FeedEntry) -> Result<(), StorageError> {
     let FeedEntry { key, header, cause, position, .. } = entry;
     let raw = check.engine.get(Family::Records, key.as_bytes())?;
     let problem = match raw.map(|raw| Stored::decode_for(key.as_bytes(), &raw)) {

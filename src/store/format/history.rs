@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::check::{Check, HARMLESS};
+use super::check::{HARMLESS, Verifier};
 use super::overlay::Overlay;
 use super::records;
 use super::stored::{Revisions, Stored};
@@ -168,11 +168,11 @@ pub(super) const ADVICE: &str =
 /// Checks that the keys in `[from, to)` have exactly the `expected` revisions. `None` stands for a
 /// record that could not be decoded.
 pub(super) fn verify(
-    check: &mut Check<'_>,
+    check: &mut Verifier<'_>,
     from: &[u8],
     to: Option<&[u8]>,
     expected: &BTreeMap<Vec<u8>, Option<Revisions>>,
-    mut verify_entry: impl FnMut(&mut Check<'_>, &[u8], &[u8]) -> Option<Stored>,
+    mut verify_entry: impl FnMut(&mut Verifier<'_>, &[u8], &[u8]) -> Option<Stored>,
 ) -> Result<(), StorageError> {
     let mut missing = BTreeMap::new();
     for (key, ring) in expected.iter().filter_map(|(key, ring)| Some((key, (*ring)?))) {

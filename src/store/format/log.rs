@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::check::Check;
+use super::check::Verifier;
 use super::overlay::Overlay;
 use super::scan_while;
 use crate::engine::{Engine, Family, StorageError};
@@ -117,11 +117,11 @@ pub(crate) fn read(
 ///
 /// `verify_entry` returns the number of items in an entry, or `None` if it cannot tell.
 pub(super) fn verify(
-    check: &mut Check<'_>,
+    check: &mut Verifier<'_>,
     family: Family,
     recorded: Option<Log>,
     advice: &'static str,
-    mut verify_entry: impl FnMut(&mut Check<'_>, u64, &[u8]) -> Result<Option<u64>, StorageError>,
+    mut verify_entry: impl FnMut(&mut Verifier<'_>, u64, &[u8]) -> Result<Option<u64>, StorageError>,
 ) -> Result<(), StorageError> {
     let mut next = recorded.map(|log| log.first);
     let mut bytes = 0;

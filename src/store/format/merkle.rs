@@ -6,7 +6,7 @@
 
 use std::ops::ControlFlow;
 
-use super::check::{Check, REPAIR};
+use super::check::{REPAIR, Verifier};
 use super::codec;
 use super::codec::DECODE_BYTES_MAX;
 use super::records::{KeyBounds, visit_headers};
@@ -155,7 +155,7 @@ pub(crate) fn decode(
 }
 
 /// Checks every span that a start would use against the records.
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     let Some(key) = check.merkle_key.clone() else { return Ok(()) };
     check.each(Family::Merkle, &[], None, |check, start, value| {
         let Some((span, leaves)) = decode(&key, start, value) else { return Ok(()) };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::check::{Check, REPAIR};
+use super::check::{REPAIR, Verifier};
 use super::codec;
 use super::codec::DECODE_BYTES_MAX;
 pub use super::codec::encode;
@@ -27,7 +27,7 @@ pub(crate) const FORMER_IDS: &str = "former_ids";
 pub(crate) const MEMBERS: &str = "members";
 pub(crate) const TOTALS: &str = "totals";
 /// Present once the node has served in a cluster. It then never waits for initial data again.
-pub(crate) const FILLED: &str = "filled";
+pub(crate) const BOOTSTRAPPED: &str = "filled";
 /// Present if the cluster is known to have data, so that the node must not start serving on its own.
 pub(crate) const MUST_SYNC: &str = "must_sync";
 /// The terms that a site was last given.
@@ -104,7 +104,7 @@ impl Overlay<'_> {
     }
 }
 
-impl Check<'_> {
+impl Verifier<'_> {
     /// Reads a meta entry, and reports it if it is unreadable.
     pub(crate) fn meta<T: DeserializeOwned>(&mut self, name: &str) -> Option<T> {
         self.count();
@@ -113,11 +113,11 @@ impl Check<'_> {
 }
 
 /// Checks the entries that belong to no other family.
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     check.meta::<Vec<KnownMember>>(MEMBERS);
     check.meta::<SystemSet>(SYSTEM);
     check.meta::<String>(NAME);
-    check.meta::<()>(FILLED);
+    check.meta::<()>(BOOTSTRAPPED);
     check.meta::<()>(MUST_SYNC);
     check.meta::<Vec<NodeId>>(FORMER_IDS);
     check.meta::<NodeMode>(MODE);

@@ -38,8 +38,8 @@ pub(crate) mod votes;
 use std::ops::ControlFlow;
 
 use crate::engine::{Engine, Family, StorageError};
-pub(crate) use check::Check;
-pub use check::{Disagreement, Verified};
+pub(crate) use check::Verifier;
+pub use check::{Inconsistency, Verified};
 pub(crate) use commits::{CommitMarker, RecordSum};
 pub(crate) use context::{GcHorizon, Totals};
 pub(crate) use expiry::IndexEntry;

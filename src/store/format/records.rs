@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use super::check::{Check, HARMLESS, REPAIR};
+use super::check::{HARMLESS, REPAIR, Verifier};
 use super::commits::CommitMarker;
 use super::context::Totals;
 use super::overlay::Overlay;
@@ -84,7 +84,7 @@ type ExpectedValues = BTreeMap<Vec<u8>, Content>;
 
 /// Checks every record and everything derived from it. Records, revisions and values sort in the
 /// same key order, so they are scanned side by side in chunks.
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     let mut sum = Sum::default();
     let mut totals = Totals::default();
     let mut next = Some(Vec::new());
@@ -131,7 +131,7 @@ pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
 
 /// Checks a record or revision. A large value is added to `values` to be checked later.
 fn verify_entry(
-    check: &mut Check<'_>,
+    check: &mut Verifier<'_>,
     family: Family,
     key: &[u8],
     raw: &[u8],
@@ -151,12 +151,12 @@ fn verify_entry(
 }
 
 fn verify_values(
-    check: &mut Check<'_>,
+    check: &mut Verifier<'_>,
     from: &[u8],
     to: Option<&[u8]>,
     mut expected: ExpectedValues,
 ) -> Result<(), StorageError> {
-    let report = |check: &mut Check<'_>, entry: &[u8], problem, advice| {
+    let report = |check: &mut Verifier<'_>, entry: &[u8], problem, advice| {
         check.found(Family::Values, owner_of(entry), problem, advice);
     };
     check.each(Family::Values, from, to, |check, entry, value| {

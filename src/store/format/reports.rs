@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::check::{Check, HARMLESS};
+use super::check::{HARMLESS, Verifier};
 use super::codec::DECODE_BYTES_MAX;
 use super::log::{KEY_BYTES, Log};
 use super::overlay::Overlay;
@@ -94,7 +94,7 @@ pub(crate) fn copy(from: &dyn Engine, to: &mut Overlay<'_>) -> Result<(Log, bool
 }
 
 /// Checks that reports and their values match one to one.
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "records are not affected, but `kvs superseded` may be incomplete";
     let name = |number: u64| format!("report {number}").into_bytes();
     let log = check.meta(meta::REPORTS).unwrap_or_default();

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::check::Check;
+use super::check::Verifier;
 use super::{codec, log, meta, scan_while};
 use crate::engine::{Family, StorageError};
 use crate::types::TxnDone;
@@ -37,7 +37,7 @@ pub(crate) fn decode(raw: &[u8]) -> Result<([u8; 32], Remembered), StorageError>
 }
 
 /// Checks that every log entry has a response and that every response can be decoded.
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     const ADVICE: &str = "a retried request may be rejected or applied a second time";
     let log = check.meta(meta::REQUESTS).unwrap_or_default();
     log::verify(check, Family::Requests, Some(log), ADVICE, |check, _, at| {

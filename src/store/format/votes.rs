@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::check::{Check, REPAIR};
+use super::check::{REPAIR, Verifier};
 use super::meta::MetaChanges;
 use super::{meta, scan_while};
 use crate::engine::{Engine, Family, StorageError};
@@ -158,7 +158,7 @@ pub(crate) fn still_has(
 }
 
 /// Checks that the configuration and the votes can be read, and that each row belongs to a vote.
-pub(crate) fn verify(check: &mut Check<'_>) -> Result<(), StorageError> {
+pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     check.meta::<VoterConfig>(CONFIG);
     check.meta::<u64>(START);
     check.meta::<u64>(READY);

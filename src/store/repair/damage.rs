@@ -24,7 +24,7 @@ pub(crate) fn all_keys() -> Range<Vec<u8>> {
 }
 
 /// The range that contains only `key`.
-pub(crate) fn only(key: &[u8]) -> Range<Vec<u8>> {
+pub(crate) fn key_range(key: &[u8]) -> Range<Vec<u8>> {
     key.to_vec()..[key, &[0]].concat()
 }
 
@@ -54,7 +54,7 @@ impl Damage {
             ([], [END]) => "all keys".to_owned(),
             ([], to) => format!("the keys up to {}", quoted(to)),
             (from, [END]) => format!("the keys from {} on", quoted(from)),
-            (from, _) if *range == only(from) => format!("the key {}", quoted(from)),
+            (from, _) if *range == key_range(from) => format!("the key {}", quoted(from)),
             (from, to) => format!("the keys from {} to {}", quoted(from), quoted(to)),
         });
         let values = self.values.iter();
@@ -64,7 +64,7 @@ impl Damage {
 
 /// Visits every record in `range` that can be read together with its value, and adds the rest to
 /// `damage`. A damaged range starts at the last key before the damage, which has been visited.
-pub(crate) fn survey(
+pub(crate) fn scan_readable(
     engine: &dyn Engine,
     range: Range<Vec<u8>>,
     damage: &mut Damage,
@@ -77,7 +77,7 @@ pub(crate) fn survey(
             key.clone_into(&mut last);
             let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw));
             let (Ok(key), Ok(stored)) = (checked_key(key), stored) else {
-                damage.ranges.insert(only(key));
+                damage.ranges.insert(key_range(key));
                 return Ok(());
             };
             match read_value(engine, &key, &stored) {
@@ -117,7 +117,7 @@ pub fn visit_values(
 ) -> Result<Damage, StorageError> {
     let mut damage = Damage::default();
     let range = prefix.first()..prefix.end().unwrap_or(vec![END]);
-    survey(engine, range, &mut damage, &mut |key, stored, value| {
+    scan_readable(engine, range, &mut damage, &mut |key, stored, value| {
         if !stored.is_live(now) || key.is_internal() {
             return Ok(());
         }

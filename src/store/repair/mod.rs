@@ -27,13 +27,13 @@ use serde::de::DeserializeOwned;
 use crate::engine::{Engine, Family, StorageError, or_damage};
 use crate::format::commits::commit_meta;
 use crate::format::{
-    Body, Check, CommitMarker, Overlay, Revisions, Stored, Totals, context, expiry, history, meta,
-    records, reports, requests, scan_while, votes,
+    Body, CommitMarker, Overlay, Revisions, Stored, Totals, Verifier, context, expiry, history,
+    meta, records, reports, requests, scan_while, votes,
 };
 use crate::state::identity::DUPLICATE;
 use crate::state::{CausalState, Identity, Usage};
 use crate::types::Counts;
-use damage::{Damage, survey};
+use damage::{Damage, scan_readable};
 use kvs_core::model::member::KnownMember;
 use kvs_core::model::status::NodeMode;
 use kvs_core::model::{Key, NodeId, SiteNumber, Timestamp};
@@ -115,7 +115,11 @@ pub fn check_commits(engine: &dyn Engine) -> Result<(), StorageError> {
 ///
 /// # Errors
 /// Like [`repair`]. Also fails with [`StorageError::is_damage`] if the repair is left to a person.
-pub fn heal(engine: &dyn Engine, clock: &Clock, has_peers: bool) -> Result<Kept, StorageError> {
+pub fn auto_repair(
+    engine: &dyn Engine,
+    clock: &Clock,
+    has_peers: bool,
+) -> Result<Kept, StorageError> {
     let done = rebuild(engine, clock, Cause::Damage { has_peers })?;
     let outcome = match done.kept {
         Kept::Everything => "rebuilt the database with all its records",
@@ -164,11 +168,11 @@ fn rebuild(engine: &dyn Engine, clock: &Clock, cause: Cause) -> Result<Repaired,
         let marker = marker.ok();
         let merkle_key = marker.and_then(|marker| marker.merkle_key());
         let mut copy = NewDatabase::new(target, merkle_key.unwrap_or_default(), &mut done);
-        copy.records(source)?;
+        copy.copy_records(source)?;
         if merkle_key.is_some()
             && let Some(marker) = marker
         {
-            copy.done.kept = copy.judge(source, marker, watermark)?;
+            copy.done.kept = copy.decide_kept(source, marker, watermark)?;
         }
         // Salvage skips a table that it cannot read, and that may have had votes.
         if copy.done.kept == Kept::Votes && salvaged.is_some() {
@@ -179,9 +183,9 @@ fn rebuild(engine: &dyn Engine, clock: &Clock, cause: Cause) -> Result<Repaired,
             return Err(StorageError::Corrupt(loss.unwrap_or("writes may be missing".to_owned())));
         }
         if copy.done.kept == Kept::Everything {
-            return copy.old_self(source).map(|()| false);
+            return copy.finish_with_all_metadata(source).map(|()| false);
         }
-        copy.new_self(source, clock, merkle_key, cause).map(|()| true)
+        copy.finish_after_loss(source, clock, merkle_key, cause).map(|()| true)
     })?;
     Ok(done)
 }
@@ -214,7 +218,7 @@ impl<'a> NewDatabase<'a> {
     }
 
     /// Decides what can be kept, once the records have been copied.
-    fn judge(
+    fn decide_kept(
         &mut self,
         source: &dyn Engine,
         marker: CommitMarker,
@@ -222,7 +226,7 @@ impl<'a> NewDatabase<'a> {
     ) -> Result<Kept, StorageError> {
         let mut is_sound = true;
         for verify in [meta::verify, votes::verify] {
-            let read = verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
+            let read = verify(&mut Verifier::new(source, &|_| {}, &mut |_| is_sound = false));
             is_sound &= or_damage(read)?.is_ok();
         }
         let has_votes = is_sound && watermark == Some(marker.number);
@@ -250,18 +254,18 @@ impl<'a> NewDatabase<'a> {
     }
 
     /// Completes the copy with all the metadata and the context.
-    fn old_self(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
-        self.entries(source, Family::Meta, "")?;
-        self.entries(source, Family::CausalContext, "")?;
+    fn finish_with_all_metadata(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
+        self.copy_entries(source, Family::Meta, "")?;
+        self.copy_entries(source, Family::CausalContext, "")?;
         let mut last = Overlay::new(self.target);
         last.delete(Family::Meta, meta::FEED_EPOCH.as_bytes());
-        self.logs(source, &mut last)?;
-        self.step()?;
+        self.copy_logs(source, &mut last)?;
+        self.commit_chunk()?;
         last.commit()
     }
 
     /// Completes the copy with the votes or a new id, and with the context if it is kept.
-    fn new_self(
+    fn finish_after_loss(
         &mut self,
         source: &dyn Engine,
         clock: &Clock,
@@ -270,20 +274,20 @@ impl<'a> NewDatabase<'a> {
     ) -> Result<(), StorageError> {
         let target = self.target;
         let mut last = Overlay::new(target);
-        self.logs(source, &mut last)?;
-        self.metadata(source, &mut last, cause)?;
+        self.copy_logs(source, &mut last)?;
+        self.copy_metadata(source, &mut last, cause)?;
         let name = last.meta::<String>(meta::NAME)?;
         if cause == Cause::Order && name.is_some_and(|name| name.starts_with(DUPLICATE)) {
             last.delete(Family::Meta, meta::NAME.as_bytes());
         }
-        self.step()?;
+        self.commit_chunk()?;
         last.commit()?;
         let old = meta::get::<Identity>(target, meta::IDENTITY)?;
         let cluster = old.and_then(|old| old.cluster);
         let identity = match old {
             Some(old) if self.done.kept == Kept::Votes => {
-                self.entries(source, Family::Meta, votes::ALL_VOTES)?;
-                self.entries(source, Family::Meta, votes::START)?;
+                self.copy_entries(source, Family::Meta, votes::ALL_VOTES)?;
+                self.copy_entries(source, Family::Meta, votes::START)?;
                 old
             }
             _ => Identity::renew(old, clock, cluster),
@@ -295,13 +299,13 @@ impl<'a> NewDatabase<'a> {
             }
         }
         if let Some(key) = merkle_key {
-            CommitMarker::load(target)?.vouch(key, self.sum)?.advance(&mut self.overlay);
+            CommitMarker::load(target)?.verify_sum(key, self.sum)?.advance(&mut self.overlay);
         }
-        self.step()
+        self.commit_chunk()
     }
 
     /// Copies the entries whose keys start with `prefix`.
-    fn entries(
+    fn copy_entries(
         &mut self,
         source: &dyn Engine,
         family: Family,
@@ -312,41 +316,41 @@ impl<'a> NewDatabase<'a> {
                 return Ok(false);
             }
             self.overlay.put(family, key, value);
-            self.step_if_full().map(|()| true)
+            self.commit_chunk_if_full().map(|()| true)
         })
     }
 
-    fn step(&mut self) -> Result<(), StorageError> {
+    fn commit_chunk(&mut self) -> Result<(), StorageError> {
         std::mem::replace(&mut self.overlay, Overlay::new(self.target)).commit()
     }
 
-    fn step_if_full(&mut self) -> Result<(), StorageError> {
-        if self.overlay.bytes < STEP_BYTES { Ok(()) } else { self.step() }
+    fn commit_chunk_if_full(&mut self) -> Result<(), StorageError> {
+        if self.overlay.bytes < STEP_BYTES { Ok(()) } else { self.commit_chunk() }
     }
 
     /// Copies every record that can be read, and tries to salvage the others.
-    fn records(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
+    fn copy_records(&mut self, source: &dyn Engine) -> Result<(), StorageError> {
         let mut damage = Damage::default();
-        survey(source, damage::all_keys(), &mut damage, &mut |key, stored, value| {
-            self.record(source, &key, stored, value)
+        scan_readable(source, damage::all_keys(), &mut damage, &mut |key, stored, value| {
+            self.copy_record(source, &key, stored, value)
         })?;
         let mut ranges = damage.ranges.clone();
-        ranges.extend(damage.values.iter().map(|key| damage::only(key.as_bytes())));
+        ranges.extend(damage.values.iter().map(|key| damage::key_range(key.as_bytes())));
         if !damage.is_empty()
             && let Some(salvaged) =
                 source.salvaged(&|blob| ranges.contains(&records::owner_of(blob).to_vec()))?
         {
-            self.step()?;
+            self.commit_chunk()?;
             let mut again = Damage::default();
             for range in ranges {
-                survey(salvaged.as_ref(), range, &mut again, &mut |key, stored, value| {
+                scan_readable(salvaged.as_ref(), range, &mut again, &mut |key, stored, value| {
                     if self.target.get(Family::Records, key.as_bytes())?.is_some() {
                         return Ok(());
                     }
-                    self.record(salvaged.as_ref(), &key, stored, value)
+                    self.copy_record(salvaged.as_ref(), &key, stored, value)
                 })?;
             }
-            self.step()?;
+            self.commit_chunk()?;
             let is_kept =
                 |key: &Key| matches!(self.target.get(Family::Records, key.as_bytes()), Ok(Some(_)));
             damage.values.retain(|key| !is_kept(key));
@@ -356,7 +360,7 @@ impl<'a> NewDatabase<'a> {
     }
 
     /// Copies a record with its value, its history and its index entry.
-    fn record(
+    fn copy_record(
         &mut self,
         source: &dyn Engine,
         key: &Key,
@@ -367,7 +371,7 @@ impl<'a> NewDatabase<'a> {
         stored.flags.named = true;
         // After lost commits, a slot may hold a revision from before the key was last dropped.
         stored.revisions.large = stored.revisions.count;
-        if or_damage(self.history(source, key, stored.revisions))?.is_err() {
+        if or_damage(self.copy_history(source, key, stored.revisions))?.is_err() {
             stored.revisions = Revisions::default();
             self.done.dropped.insert(Family::History);
         }
@@ -381,11 +385,11 @@ impl<'a> NewDatabase<'a> {
         }
         self.sum.add(&self.element_key.element(key.as_bytes(), &stored.header.hash()));
         self.done.counts.add(key.as_bytes(), stored.is_dead());
-        self.step_if_full()
+        self.commit_chunk_if_full()
     }
 
     /// Copies a key's history, or nothing if part of it is damaged.
-    fn history(
+    fn copy_history(
         &mut self,
         source: &dyn Engine,
         key: &Key,
@@ -409,16 +413,20 @@ impl<'a> NewDatabase<'a> {
     }
 
     /// Copies the reports and the remembered requests. Their extents go to `last`.
-    fn logs(&mut self, source: &dyn Engine, last: &mut Overlay<'_>) -> Result<(), StorageError> {
+    fn copy_logs(
+        &mut self,
+        source: &dyn Engine,
+        last: &mut Overlay<'_>,
+    ) -> Result<(), StorageError> {
         let (log, is_complete) = reports::copy(source, &mut self.overlay)?;
         last.put(Family::Meta, meta::REPORTS.as_bytes(), &meta::encode(&log));
         if !is_complete {
             self.done.dropped.insert(Family::Superseded);
         }
         let mut is_sound = true;
-        let read = requests::verify(&mut Check::new(source, &|_| {}, &mut |_| is_sound = false));
+        let read = requests::verify(&mut Verifier::new(source, &|_| {}, &mut |_| is_sound = false));
         if or_damage(read)?.is_ok() && is_sound {
-            self.entries(source, Family::Requests, "")?;
+            self.copy_entries(source, Family::Requests, "")?;
             copy_meta(source, last, meta::REQUESTS)?;
         } else {
             self.done.dropped.insert(Family::Requests);
@@ -428,32 +436,32 @@ impl<'a> NewDatabase<'a> {
     }
 
     /// Copies the metadata that does not depend on the context.
-    fn metadata(
+    fn copy_metadata(
         &mut self,
         source: &dyn Engine,
         last: &mut Overlay<'_>,
         cause: Cause,
     ) -> Result<(), StorageError> {
         // Without the identity, there is no telling which cluster the configuration is from.
-        if self.entry::<Identity>(source, last, meta::IDENTITY)?.is_some() {
-            self.entry::<VoterConfig>(source, last, votes::CONFIG)?;
+        if self.copy_meta_entry::<Identity>(source, last, meta::IDENTITY)?.is_some() {
+            self.copy_meta_entry::<VoterConfig>(source, last, votes::CONFIG)?;
         }
-        self.entry::<Vec<NodeId>>(source, last, meta::FORMER_IDS)?;
-        self.entry::<String>(source, last, meta::NAME)?;
-        self.entry::<Vec<KnownMember>>(source, last, meta::MEMBERS)?;
-        self.entry::<SystemSet>(source, last, meta::SYSTEM)?;
-        self.entry::<NodeMode>(source, last, meta::MODE)?;
-        self.entry::<(u64, String)>(source, last, meta::COPIED_VOTER)?;
+        self.copy_meta_entry::<Vec<NodeId>>(source, last, meta::FORMER_IDS)?;
+        self.copy_meta_entry::<String>(source, last, meta::NAME)?;
+        self.copy_meta_entry::<Vec<KnownMember>>(source, last, meta::MEMBERS)?;
+        self.copy_meta_entry::<SystemSet>(source, last, meta::SYSTEM)?;
+        self.copy_meta_entry::<NodeMode>(source, last, meta::MODE)?;
+        self.copy_meta_entry::<(u64, String)>(source, last, meta::COPIED_VOTER)?;
         // A site may be cut off for weeks, so it goes on serving what it has.
-        if self.entry::<meta::Grant>(source, last, meta::GRANT)?.is_some() {
-            self.entry::<()>(source, last, meta::FILLED)?;
-            self.entry::<Timestamp>(source, last, meta::UNCHECKED_SINCE)?;
-            self.entry::<Duration>(source, last, meta::MACHINE_AHEAD)?;
-            self.entry::<bool>(source, last, meta::MACHINE_WAS_RIGHT)?;
+        if self.copy_meta_entry::<meta::Grant>(source, last, meta::GRANT)?.is_some() {
+            self.copy_meta_entry::<()>(source, last, meta::BOOTSTRAPPED)?;
+            self.copy_meta_entry::<Timestamp>(source, last, meta::UNCHECKED_SINCE)?;
+            self.copy_meta_entry::<Duration>(source, last, meta::MACHINE_AHEAD)?;
+            self.copy_meta_entry::<bool>(source, last, meta::MACHINE_WAS_RIGHT)?;
         }
         // An operator's repair counts commits as lost only because nothing can vouch for them.
         if self.done.kept == Kept::CausalContext && cause == Cause::Order {
-            self.entry::<Option<Timestamp>>(source, last, meta::DATA_LOST)?;
+            self.copy_meta_entry::<Option<Timestamp>>(source, last, meta::DATA_LOST)?;
         } else {
             last.put_meta(meta::DATA_LOST, &None::<Timestamp>);
         }
@@ -461,8 +469,8 @@ impl<'a> NewDatabase<'a> {
             last.put(Family::Meta, Usage::meta_name(*site).as_bytes(), &meta::encode(usage));
         }
         // Writes that peers may already have must not be restamped.
-        if let Some(old) = self.entry::<Totals>(source, last, meta::TOTALS)? {
-            self.totals.raise(old.high_water);
+        if let Some(old) = self.copy_meta_entry::<Totals>(source, last, meta::TOTALS)? {
+            self.totals.raise_high_water(old.high_water);
             self.totals.clock = old.clock;
             self.totals.before_jump = old.before_jump;
             self.totals.horizon = old.horizon;
@@ -474,7 +482,7 @@ impl<'a> NewDatabase<'a> {
     }
 
     /// Copies and returns a meta entry, if it can be read.
-    fn entry<T: Serialize + DeserializeOwned>(
+    fn copy_meta_entry<T: Serialize + DeserializeOwned>(
         &mut self,
         source: &dyn Engine,
         last: &mut Overlay<'_>,

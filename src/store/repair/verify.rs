@@ -5,14 +5,14 @@ use uuid::Uuid;
 
 use crate::engine::{Engine, Family, OpenError, StorageError};
 pub use crate::format::check::REPAIR;
+pub use crate::format::{Inconsistency, Verified};
 use crate::format::{
-    Check, context, expiry, feed, merkle, meta, records, reports, requests, votes,
+    Verifier, context, expiry, feed, merkle, meta, records, reports, requests, votes,
 };
-pub use crate::format::{Disagreement, Verified};
 use crate::state::Identity;
 use kvs_core::proto::merkle::ElementKey;
 
-type Pass = fn(&mut Check<'_>) -> Result<(), StorageError>;
+type Pass = fn(&mut Verifier<'_>) -> Result<(), StorageError>;
 
 /// The records pass also covers history and large values, and needs the context pass to run first.
 const PASSES: [(Family, Pass); 11] = [
@@ -47,9 +47,9 @@ pub fn verify(
     engine: &dyn Engine,
     keys: Option<&ClusterKeys>,
     progress: &dyn Fn(u64),
-    report: &mut dyn FnMut(Disagreement),
+    report: &mut dyn FnMut(Inconsistency),
 ) -> Result<Verified, OpenError> {
-    let mut check = Check::new(engine, progress, report);
+    let mut check = Verifier::new(engine, progress, report);
     let cluster = check.meta::<Identity>(meta::IDENTITY).and_then(|identity| identity.cluster);
     check.merkle_key = match (cluster, keys) {
         (Some(found), Some(keys)) if found != keys.cluster => {
@@ -84,7 +84,7 @@ pub(crate) mod tests {
 
     const SECOND: u64 = 1_000_000;
 
-    pub(crate) fn verified(engine: &dyn Engine) -> (Verified, Vec<Disagreement>) {
+    pub(crate) fn verified(engine: &dyn Engine) -> (Verified, Vec<Inconsistency>) {
         let mut found = Vec::new();
         let keys = ClusterKeys { cluster: Uuid::nil(), merkle_key: [5; 32] };
         let done = verify(engine, Some(&keys), &|_| {}, &mut |problem| found.push(problem));

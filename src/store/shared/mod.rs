@@ -15,9 +15,9 @@ use crate::engine::{Engine, Family, OpenError, StorageError};
 use crate::format::expiry::read_index;
 use crate::format::meta;
 use crate::state::{
-    AdmissionState, AuditLog, CachedMeta, CausalState, DiskState, FeedState, Identity, LargeReads,
-    Recent, Root, RunningScans, SavedTree, SitesState, SyncState, SystemState, Tree, VoteState,
-    Window, Worker, identity,
+    AdmissionState, AuditLog, BackupWorker, CachedMeta, CausalState, DiskState, FeedState,
+    FeedWindow, Identity, LargeReads, RecordCache, Root, RunningScans, SavedTree, SitesState,
+    SyncState, SystemState, Tree, VoteState, identity,
 };
 use crate::types::{Change, Settings, WriteError};
 use kvs_core::model::status::NodeMode;
@@ -51,7 +51,7 @@ pub(crate) struct Shared {
     pub saved_tree: Mutex<SavedTree>,
     pub causal_state: Mutex<CausalState>,
     pub cached_meta: Mutex<CachedMeta>,
-    pub recent: Recent,
+    pub recent: RecordCache,
     pub scans: Mutex<RunningScans>,
     /// The number of reopenings. Each one ends all sessions.
     pub reopenings: AtomicU64,
@@ -73,8 +73,8 @@ pub(crate) struct Shared {
     pub due_earlier: Notify,
 
     // These limit how many operations of each kind run at once.
-    pub backups: Worker,
-    pub backup_lists: Worker,
+    pub backups: BackupWorker,
+    pub backup_lists: BackupWorker,
     pub comparisons: Semaphore,
     pub read_only_comparisons: Semaphore,
     pub large_reads: LargeReads,
@@ -92,10 +92,10 @@ impl Shared {
         let merkle_key = ElementKey::new(&settings.merkle_key);
         let (saved_tree, leaves) = SavedTree::load(engine.as_ref(), &merkle_key)?;
         let tree = Tree::complete(engine.as_ref(), &merkle_key, leaves, &saved_tree.gaps())?;
-        let window = Window::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
+        let window = FeedWindow::open(engine.as_ref(), &clock, settings.boot.as_deref(), 1)?;
         let mut cached_meta = CachedMeta::load(engine.as_ref())?;
         cached_meta.marker =
-            cached_meta.marker.vouch(settings.merkle_key, tree.merkle.root().all)?;
+            cached_meta.marker.verify_sum(settings.merkle_key, tree.merkle.root().all)?;
         let causal_state = CausalState::load(engine.as_ref())?;
         let clocks = ClockState::load(engine.as_ref(), &clock, settings, &causal_state.stored)?;
         let shared = Arc::new(Self {
@@ -108,7 +108,7 @@ impl Shared {
             saved_tree: saved_tree.into(),
             causal_state: causal_state.into(),
             cached_meta: Mutex::default(),
-            recent: Recent::new(settings.recent_bytes_max, &clock),
+            recent: RecordCache::new(settings.recent_bytes_max, &clock),
             scans: Mutex::default(),
             reopenings: 0.into(),
             audit: settings.audit.as_ref().map(AuditLog::open),
@@ -122,8 +122,8 @@ impl Shared {
             votes: VoteState::load(engine.as_ref())?,
             repaired: CancellationToken::new(),
             due_earlier: Notify::new(),
-            backups: Worker::default(),
-            backup_lists: Worker::default(),
+            backups: BackupWorker::default(),
+            backup_lists: BackupWorker::default(),
             comparisons: Semaphore::new(COMPARISONS_MAX),
             read_only_comparisons: Semaphore::new(1),
             large_reads: LargeReads::default(),
@@ -217,7 +217,7 @@ impl Shared {
     }
 
     /// Whether any expiry marks may be out of date.
-    pub(crate) fn is_due(&self) -> bool {
+    pub(crate) fn is_sweep_due(&self) -> bool {
         let now = self.now();
         let next_expiry = self.cached_meta().due.expiry;
         next_expiry <= now || self.may_revive(now)
@@ -229,7 +229,7 @@ impl Shared {
     }
 
     /// Counts expired values that are not marked yet, up to [`DUE_COUNTED_MAX`].
-    pub(crate) fn count_due(&self) -> Result<u64, StorageError> {
+    pub(crate) fn count_unswept(&self) -> Result<u64, StorageError> {
         let from = self.cached_meta().due.expiry;
         let due = read_index(&*self.engine, Family::Expiry, from, self.now(), DUE_COUNTED_MAX)?;
         Ok(due.iter().filter(|(_, key, _)| !key.is_internal()).count() as u64)

@@ -25,12 +25,12 @@ pub(crate) enum Caching {
 impl Shared {
     pub(crate) fn stored(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
         self.recent
-            .or_read(key, || self.engine.get(Family::Records, key.as_bytes()))?
+            .get_or_read(key, || self.engine.get(Family::Records, key.as_bytes()))?
             .map(|bytes| Stored::decode_for(key.as_bytes(), &bytes))
             .transpose()
     }
 
-    pub(crate) fn living(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
+    pub(crate) fn live_record(&self, key: &Key) -> Result<Option<Stored>, StorageError> {
         Ok(self.stored(key)?.filter(|stored| stored.is_live(self.now())))
     }
 
@@ -85,7 +85,10 @@ impl Shared {
     }
 
     /// Returns the record of `key` together with its value.
-    pub(crate) fn whole(&self, key: &Key) -> Result<Option<(Stored, Bytes)>, StorageError> {
+    pub(crate) fn record_with_value(
+        &self,
+        key: &Key,
+    ) -> Result<Option<(Stored, Bytes)>, StorageError> {
         let mut found = self.stored(key)?;
         while let Some(stored) = found {
             if let Some(body) = self.value(key, &stored)? {
@@ -118,9 +121,12 @@ impl Shared {
         }
     }
 
-    /// Like [`Self::whole`], but only for a live value.
-    pub(crate) fn live(&self, key: &Key) -> Result<Option<(Stored, Bytes)>, StorageError> {
-        Ok(self.whole(key)?.filter(|(stored, _)| stored.is_live(self.now())))
+    /// Like [`Self::record_with_value`], but only for a live value.
+    pub(crate) fn live_with_value(
+        &self,
+        key: &Key,
+    ) -> Result<Option<(Stored, Bytes)>, StorageError> {
+        Ok(self.record_with_value(key)?.filter(|(stored, _)| stored.is_live(self.now())))
     }
 
     /// Visits the records from `from` up to `end` that are live at `now`, in key order and from

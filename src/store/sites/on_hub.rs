@@ -42,7 +42,7 @@ pub(crate) fn check_site_clock(
 }
 
 /// The greatest timestamp that a site's record may have.
-pub(crate) fn latest_from_site(batch: &mut WriteBatch<'_>) -> Timestamp {
+pub(crate) fn site_timestamp_max(batch: &mut WriteBatch<'_>) -> Timestamp {
     let high_water = batch.totals().high_water;
     let drift = batch.shared.settings.clock_drift_max;
     // After the members have shared a fast clock, a site counts on from their timestamps. No site
@@ -57,7 +57,7 @@ pub(crate) fn latest_from_site(batch: &mut WriteBatch<'_>) -> Timestamp {
     high_water.max(batch.now.plus(drift))
 }
 
-pub(crate) fn take_offer(
+pub(crate) fn merge_offer(
     batch: &mut WriteBatch<'_>,
     share: &Share,
     quota_bytes: u64,
@@ -82,10 +82,10 @@ pub(crate) fn take_offer(
     if is_discarded || !header.beats(ours) {
         // The site's write is gone for good, so the winner must never be restamped to before it.
         if !is_discarded && header.version.timestamp > batch.totals().high_water {
-            batch.totals().raise(header.version.timestamp);
+            batch.totals().raise_high_water(header.version.timestamp);
             batch.pending.stores_totals = true;
         }
-        batch.see(dot);
+        batch.mark_seen(dot);
         return Ok(if ours == Some(&header) { PushResult::Held } else { PushResult::Outdated });
     }
     let is_tombstone = header.content == Content::Tombstone;
@@ -111,6 +111,6 @@ pub(crate) fn take_offer(
     batch.audit(if is_tombstone { "delete" } else { "put" }, &key, header.version);
     let causal = ours.and_then(|ours| batch.conflict(ours, &header, false));
     batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
-    batch.see(dot);
+    batch.mark_seen(dot);
     Ok(PushResult::Held)
 }

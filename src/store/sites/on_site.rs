@@ -21,7 +21,7 @@ use kvs_core::proto::site::{Difference, Removal};
 
 /// What is left to do after a site has applied its hub's decisions.
 #[derive(Debug, Default)]
-pub struct FollowResult {
+pub struct HubMergeResult {
     /// The keys whose values have to be fetched, and the sizes of those values.
     pub lacking: Vec<(Key, u64)>,
     /// The keys where the site's own record is newer than the hub's.
@@ -36,7 +36,7 @@ pub struct FollowResult {
 
 /// Tells watchers of the values that a change of scope hides or shows again. Writes that the hub
 /// has not `seen` stay on the disk meanwhile, so nothing else would.
-pub(crate) fn announce_waiting(
+pub(crate) fn announce_scope_change(
     batch: &mut WriteBatch<'_>,
     old: &SiteScope,
     new: &SiteScope,
@@ -63,11 +63,11 @@ pub(crate) fn announce_waiting(
     Ok(())
 }
 
-pub(crate) fn follow(
+pub(crate) fn merge_from_hub(
     batch: &mut WriteBatch<'_>,
     share: &Share,
     Difference { key, goes, held }: Difference,
-    followed: &mut FollowResult,
+    result: &mut HubMergeResult,
 ) -> Result<(), StorageError> {
     let current = batch.current(&key)?;
     let ours = current.as_ref().map(|current| &current.header);
@@ -82,15 +82,15 @@ pub(crate) fn follow(
     let is_beaten = theirs.is_some_and(|theirs| theirs.beats(ours));
     if removal.is_none() && !is_beaten {
         match ours {
-            Some(ours) if share.may_push(&key, ours) => followed.newer.push(key),
-            Some(ours) if share.owns(ours.dot.actor) => followed.waiting = Some(key),
-            _ => followed.hub_lacks_record = true,
+            Some(ours) if share.may_push(&key, ours) => result.newer.push(key),
+            Some(ours) if share.owns(ours.dot.actor) => result.waiting = Some(key),
+            _ => result.hub_lacks_record = true,
         }
         return Ok(());
     }
     let has_value = theirs.is_some_and(|theirs| theirs.content != Content::Tombstone);
     if has_value && batch.shared.require_space().is_err() {
-        followed.is_full = true;
+        result.is_full = true;
         return Ok(());
     }
     let is_live = ours.is_some_and(|ours| ours.is_live(batch.now));
@@ -104,8 +104,8 @@ pub(crate) fn follow(
         is_undone && ours.is_some_and(|ours| batch.is_local(ours))
     };
     if needs_new_dot && let Some(current) = &current {
-        batch.renumber(&key, current);
-        followed.newer.push(key);
+        batch.assign_new_dot(&key, current);
+        result.newer.push(key);
         return Ok(());
     }
     let causal = match ours.zip(theirs) {
@@ -116,12 +116,12 @@ pub(crate) fn follow(
     };
     // Nothing else limits a site's reports.
     if causal.is_some() && batch.shared.require_space().is_err() {
-        followed.is_full = true;
+        result.is_full = true;
         return Ok(());
     }
     if let Some((header, body)) = held {
         let Some(value) = batch.value_for(&key, current.as_deref(), &header, body)? else {
-            followed.lacking.push((key, header.content.size()));
+            result.lacking.push((key, header.content.size()));
             return Ok(());
         };
         batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Peer);
@@ -146,7 +146,7 @@ pub(crate) fn drop_record(
     causal: Option<Causal>,
 ) {
     if let Some(causal) = causal {
-        batch.report(key, current, None, causal);
+        batch.report_lost(key, current, None, causal);
     }
     if current.header.is_live(batch.now) {
         batch.announce(key, &current.header, Cause::ObservedRemove);

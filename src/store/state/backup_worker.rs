@@ -17,18 +17,18 @@ use kvs_runtime::clock::Clock;
 
 /// Work that takes this long for one step has stalled.
 const STALL: Duration = Duration::from_secs(30);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Runs one job at a time, so a disk that hangs costs one thread.
 #[derive(Default)]
-pub(crate) struct Worker {
-    turn: tokio::sync::Mutex<()>,
+pub(crate) struct BackupWorker {
+    lock: tokio::sync::Mutex<()>,
     running: Mutex<Weak<Job>>,
 }
 
-/// The right to use a [`Worker`].
-pub(crate) struct Turn<'a> {
-    worker: &'a Worker,
+/// The right to use a [`BackupWorker`].
+pub(crate) struct BackupPermit<'a> {
+    worker: &'a BackupWorker,
     _guard: MutexGuard<'a, ()>,
 }
 
@@ -47,34 +47,34 @@ impl Job {
 }
 
 /// Makes a job's next step fail once nobody waits for it.
-struct Awaited(Arc<Job>);
+struct AbandonOnDrop(Arc<Job>);
 
-impl Drop for Awaited {
+impl Drop for AbandonOnDrop {
     fn drop(&mut self) {
         self.0.is_abandoned.store(true, Ordering::Relaxed);
     }
 }
 
-impl Worker {
+impl BackupWorker {
     pub(crate) fn is_stalled(&self) -> bool {
         let job = self.running.lock().upgrade();
         job.is_some_and(|job| job.clock.instant() - *job.stepped_at.lock() >= STALL)
     }
 
     /// Waits until the earlier jobs are over, including one that was abandoned.
-    pub(crate) async fn turn(&self) -> Result<Turn<'_>, BackupError> {
-        let guard = self.turn.lock().await;
+    pub(crate) async fn acquire(&self) -> Result<BackupPermit<'_>, BackupError> {
+        let guard = self.lock.lock().await;
         while self.running.lock().strong_count() > 0 {
             if self.is_stalled() {
                 return Err(BackupError::Stalled);
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_EVERY).await;
         }
-        Ok(Turn { worker: self, _guard: guard })
+        Ok(BackupPermit { worker: self, _guard: guard })
     }
 }
 
-impl Turn<'_> {
+impl BackupPermit<'_> {
     /// Runs `work`, which has to call its argument after each step, and give up if that fails.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
@@ -84,7 +84,7 @@ impl Turn<'_> {
         let stepped_at = clock.instant().into();
         let job = Arc::new(Job { clock: clock.clone(), stepped_at, is_abandoned: false.into() });
         *self.worker.running.lock() = Arc::downgrade(&job);
-        let _awaited = Awaited(job.clone());
+        let _awaited = AbandonOnDrop(job.clone());
         let (finish, mut finished) = oneshot::channel();
         std::thread::Builder::new().name("kvs-backup".to_owned()).spawn(move || {
             let done = work(&|| job.step());
@@ -92,7 +92,7 @@ impl Turn<'_> {
             let _ = finish.send(done);
         })?;
         while !self.worker.is_stalled() {
-            if let Ok(done) = timeout(LOOK_AGAIN, &mut finished).await {
+            if let Ok(done) = timeout(POLL_EVERY, &mut finished).await {
                 return done.map_err(io::Error::other)?;
             }
         }

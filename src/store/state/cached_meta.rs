@@ -12,7 +12,7 @@ pub(crate) struct CachedMeta {
     pub requests: Log,
     pub reports: Log,
     /// No earlier report is of the kind `let_go`. Not stored.
-    pub let_go_from: u64,
+    pub discarded_from: u64,
     pub mode: NodeMode,
     /// Not stored: after a restart the sweep starts from the beginning.
     pub due: Due,
@@ -24,7 +24,7 @@ impl CachedMeta {
             marker: CommitMarker::load(engine)?,
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
             reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
-            let_go_from: 0,
+            discarded_from: 0,
             mode: meta::get(engine, meta::MODE)?.unwrap_or_default(),
             due: Due::default(),
         })

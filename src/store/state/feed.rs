@@ -26,7 +26,7 @@ pub(crate) struct FeedBlock {
 /// An in-memory index of the blocks on disk. It lets readers find a position, and lets the writer
 /// drop old blocks without reading them.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Window {
+pub(crate) struct FeedWindow {
     epoch: u64,
     /// The epoch's first position. Earlier changes are not served.
     begin: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Window {
     pub blocks: VecDeque<FeedBlock>,
 }
 
-impl Window {
+impl FeedWindow {
     /// Loads the window, and starts a new epoch if there is none or `boot` has changed. `boot` is
     /// only set when commits are not synced, in which case a reboot may have lost changes.
     ///
@@ -107,7 +107,7 @@ impl Window {
 
 /// What `Feed` keeps in memory.
 pub(crate) struct FeedState {
-    window: Mutex<Window>,
+    window: Mutex<FeedWindow>,
     pub ring: broadcast::Sender<Arc<FeedEntry>>,
     pub watchers: Mutex<Watchers>,
 }
@@ -136,7 +136,7 @@ impl FeedState {
         Ok((first == after.position + 1).then_some(found))
     }
 
-    pub(crate) fn new(window: Window, ring_entries: usize) -> Self {
+    pub(crate) fn new(window: FeedWindow, ring_entries: usize) -> Self {
         Self {
             watchers: Watchers::new(window.latest()).into(),
             window: window.into(),
@@ -144,7 +144,7 @@ impl FeedState {
         }
     }
 
-    pub(crate) fn window(&self) -> MutexGuard<'_, Window> {
+    pub(crate) fn window(&self) -> MutexGuard<'_, FeedWindow> {
         self.window.lock()
     }
 

@@ -61,11 +61,11 @@ pub fn open(
         return Err(OpenError::IsSite);
     }
     let named: Option<String> = meta::get(engine, NAME)?;
-    let was_sent_away = named == Some(mark_of_duplicate(name));
-    if was_sent_away && settings.cluster.is_some() {
-        return Err(OpenError::SentAway(name.to_owned()));
+    let is_duplicate = named == Some(mark_of_duplicate(name));
+    if is_duplicate && settings.cluster.is_some() {
+        return Err(OpenError::Duplicate(name.to_owned()));
     }
-    let is_new_name = !was_sent_away && !name.is_empty() && named.as_deref() != Some(name);
+    let is_new_name = !is_duplicate && !name.is_empty() && named.as_deref() != Some(name);
     let old_name = if is_new_name { named } else { None };
     if let (Some(stored), Some(old_name), Some(_)) =
         (stored, &old_name, found.and(settings.cluster))
@@ -77,7 +77,7 @@ pub fn open(
     }
     let identity = match stored {
         Some(stored) if old_name.is_none() => Identity { cluster, ..stored },
-        _ => Identity::draw(clock, cluster),
+        _ => Identity::generate(clock, cluster),
     };
     if stored == Some(identity) && !is_new_name {
         return Ok(identity);
@@ -123,7 +123,7 @@ fn open_site(
         None => {}
     }
     let mut entries = new.entries(engine)?;
-    entries.push((meta::FILLED.into(), None));
+    entries.push((meta::BOOTSTRAPPED.into(), None));
     commit_meta(engine, entries)?;
     Ok(new)
 }
@@ -135,11 +135,11 @@ impl Identity {
 
     /// The identity after a repair or a restore. Only a site keeps its `old` one.
     pub(crate) fn renew(old: Option<Self>, clock: &Clock, cluster: Option<Uuid>) -> Self {
-        old.filter(Self::is_site).unwrap_or_else(|| Self::draw(clock, cluster))
+        old.filter(Self::is_site).unwrap_or_else(|| Self::generate(clock, cluster))
     }
 
     /// Generates a new identity.
-    fn draw(clock: &Clock, cluster: Option<Uuid>) -> Self {
+    fn generate(clock: &Clock, cluster: Option<Uuid>) -> Self {
         Self { node: NodeId::from_bytes(*clock.uuid().as_bytes()), joined_at: clock.now(), cluster }
     }
 

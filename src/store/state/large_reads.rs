@@ -14,7 +14,7 @@ const READS_MAX: usize = 2;
 #[derive(Debug, Default)]
 pub(crate) struct LargeReads {
     slots: [Mutex<()>; READS_MAX],
-    turn: AtomicUsize,
+    next_slot: AtomicUsize,
 }
 
 impl LargeReads {
@@ -25,7 +25,7 @@ impl LargeReads {
         }
         // Take a free slot, or else queue round-robin.
         let free = self.slots.iter().find_map(Mutex::try_lock);
-        let next = || self.slots.get(self.turn.fetch_add(1, Ordering::Relaxed) % READS_MAX);
+        let next = || self.slots.get(self.next_slot.fetch_add(1, Ordering::Relaxed) % READS_MAX);
         let _slot = free.or_else(|| next().map(Mutex::lock));
         read()
     }

@@ -25,7 +25,7 @@ const ENTRY_BYTES: usize = 160;
 /// The typical entry size, used to estimate the number of entries.
 const USUAL_BYTES: u64 = 512;
 
-pub(crate) struct Recent {
+pub(crate) struct RecordCache {
     entries: Cache<Name, Bytes, EntryWeigher, Seeded, DefaultLifecycle<Name, Bytes>>,
     /// The keys of a commit, in order, from its start until it is published.
     changing: Mutex<Arc<[Key]>>,
@@ -61,7 +61,7 @@ impl BuildHasher for Seeded {
     }
 }
 
-impl Recent {
+impl RecordCache {
     pub(crate) fn new(bytes_max: usize, clock: &Clock) -> Self {
         let seed = u64::from_le_bytes(clock.random());
         let bytes_max = bytes_max as u64;
@@ -79,7 +79,7 @@ impl Recent {
     }
 
     /// Looks up the record of `key`, falling back to `read` on a miss.
-    pub(crate) fn or_read<E>(
+    pub(crate) fn get_or_read<E>(
         &self,
         key: &Key,
         read: impl FnOnce() -> Result<Option<Bytes>, E>,
@@ -136,7 +136,7 @@ impl Recent {
     }
 
     /// Clears the cache after a reopen, which may have changed the engine's contents.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn clear(&self) {
         self.entries.clear();
         *self.changing.lock() = Arc::default();
     }
@@ -168,22 +168,22 @@ mod tests {
 
     #[test]
     fn a_read_during_a_change_is_not_cached() {
-        let recent = Recent::new(1 << 20, &Clock::system());
+        let recent = RecordCache::new(1 << 20, &Clock::system());
         let key = Key::parse("a").unwrap();
         let [old, new] = [b"old", b"new"].map(|text| Some(Bytes::from_static(text)));
         let read_old = || Ok::<_, Infallible>(old.clone());
-        assert_eq!(recent.or_read(&key, read_old), Ok(old.clone()));
+        assert_eq!(recent.get_or_read(&key, read_old), Ok(old.clone()));
         assert_eq!(recent.get(&key), old);
         // The commit starts just as a reader fetches the old record.
         let other = Key::parse("b").unwrap();
-        let found = recent.or_read(&other, || {
+        let found = recent.get_or_read(&other, || {
             recent.begin_change(&[key.clone(), other.clone()].into());
             read_old()
         });
         assert_eq!((found, recent.get(&other)), (Ok(old.clone()), None));
-        assert_eq!(recent.or_read(&key, read_old), Ok(old.clone()));
+        assert_eq!(recent.get_or_read(&key, read_old), Ok(old.clone()));
         assert_eq!(recent.get(&key), None);
         recent.end_change([(key.clone(), new.clone()), (other, None)].into_iter());
-        assert_eq!(recent.or_read(&key, read_old), Ok(new));
+        assert_eq!(recent.get_or_read(&key, read_old), Ok(new));
     }
 }

@@ -22,7 +22,7 @@ impl UnionLimits {
         self.0.lock().entry(dot.actor).and_modify(|it| *it = dot.min(*it)).or_insert(dot);
     }
 
-    pub(crate) fn beyond(&self) -> CausalContext {
+    pub(crate) fn excluded_dots(&self) -> CausalContext {
         let limits = self.0.lock();
         let open = limits.values().filter(|dot| dot.counter.get() < u64::MAX);
         open.map(|dot| Run(dot.next(), Dot::new(dot.actor, u64::MAX))).collect()
@@ -33,7 +33,7 @@ impl UnionLimits {
 pub(crate) struct SyncState {
     /// Which of this node's writes each peer is known to have seen.
     pub seen_by_peer: Mutex<BTreeMap<NodeId, CausalContext>>,
-    pub is_filled: AtomicBool,
+    pub is_bootstrapped: AtomicBool,
     pub must_sync: AtomicBool,
     /// The limits of the sessions that are open.
     open: Mutex<Vec<Weak<UnionLimits>>>,
@@ -41,10 +41,10 @@ pub(crate) struct SyncState {
 
 impl SyncState {
     pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
-        let has_served = meta::get::<()>(engine, meta::FILLED)?.is_some();
+        let has_served = meta::get::<()>(engine, meta::BOOTSTRAPPED)?.is_some();
         Ok(Self {
             seen_by_peer: Mutex::default(),
-            is_filled: has_served.into(),
+            is_bootstrapped: has_served.into(),
             must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
             open: Mutex::default(),
         })

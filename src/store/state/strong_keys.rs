@@ -89,7 +89,7 @@ impl StrongKeys {
     }
 
     /// Builds the index again if `config` begins a generation. No write may be in progress.
-    pub(super) fn follow(
+    pub(super) fn rebuild_for_generation(
         &self,
         engine: &dyn Engine,
         config: &Arc<VoterConfig>,
@@ -114,7 +114,7 @@ impl StrongKeys {
         }
     }
 
-    pub(crate) fn of(&self, register: Register) -> BTreeSet<Key> {
+    pub(crate) fn in_register(&self, register: Register) -> BTreeSet<Key> {
         self.0.lock().by_register.get(&register).cloned().unwrap_or_default()
     }
 

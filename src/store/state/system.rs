@@ -12,12 +12,12 @@ use kvs_core::proto::system::SystemSet;
 pub(crate) struct SystemState {
     pub current: watch::Sender<Arc<SystemSet>>,
     /// A change is made outside the writer, so two at once would overwrite each other.
-    pub turn: Mutex<()>,
+    pub update_lock: Mutex<()>,
 }
 
 impl SystemState {
     pub(crate) fn load(engine: &dyn Engine) -> Result<Self, StorageError> {
         let set = meta::get(engine, SYSTEM)?.unwrap_or_default();
-        Ok(Self { current: watch::Sender::new(Arc::new(set)), turn: Mutex::default() })
+        Ok(Self { current: watch::Sender::new(Arc::new(set)), update_lock: Mutex::default() })
     }
 }

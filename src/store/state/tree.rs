@@ -27,7 +27,7 @@ pub(crate) struct Root {
 }
 
 impl Root {
-    pub(crate) fn follow(&mut self, deltas: &[Delta<Summand>]) {
+    pub(crate) fn apply(&mut self, deltas: &[Delta<Summand>]) {
         for Delta { key, old, new } in deltas {
             if let Some(old) = old {
                 self.sum.remove(&old.element);
@@ -114,7 +114,7 @@ impl Tree {
 
     /// Applies a commit that is already visible in `engine`. After an error, the tree is
     /// inconsistent and must be rebuilt.
-    pub(crate) fn follow(
+    pub(crate) fn apply(
         &mut self,
         engine: &dyn Engine,
         deltas: &[Delta<Summand>],

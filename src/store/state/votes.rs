@@ -70,7 +70,7 @@ pub(crate) struct VoteState {
     pub committed: Mutex<CommittedVotes>,
     pub view_changed: Notify,
     pub keys: StrongKeys,
-    /// See `Votes::note_foreign`.
+    /// See `Votes::note_foreign_quorum`.
     pub foreign: OnceLock<String>,
     /// See [`meta::COPIED_VOTER`].
     pub copied_voter: Mutex<Option<(u64, String)>>,
@@ -92,7 +92,7 @@ impl VoteState {
     pub(crate) fn reload(&self, engine: &dyn Engine) -> Result<(), StorageError> {
         let position = self.committed.lock().position + 1;
         let committed = CommittedVotes::load(engine, position)?;
-        self.keys.follow(engine, &committed.view.config)?;
+        self.keys.rebuild_for_generation(engine, &committed.view.config)?;
         *self.committed.lock() = committed;
         self.view_changed.notify_waiters();
         Ok(())
@@ -129,7 +129,7 @@ impl VoteState {
     ) -> Result<(), StorageError> {
         // The votes are on disk, so they have to be shown even if the index cannot be built.
         let indexed = match &changes.view {
-            Some(view) => self.keys.follow(engine, &view.config),
+            Some(view) => self.keys.rebuild_for_generation(engine, &view.config),
             None => Ok(()),
         };
         let mut votes = self.committed.lock();

@@ -5,8 +5,8 @@ use std::thread::{self, ThreadId};
 
 use super::*;
 use crate::engine::{Changes, RecordVisitor, ScanVisitor};
-use crate::repair::damage::{all_keys, survey};
-use crate::repair::{Kept, heal, repair};
+use crate::repair::damage::{all_keys, scan_readable};
+use crate::repair::{Kept, auto_repair, repair};
 use kvs_core::model::{NodeId, Prefix};
 use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
 
@@ -100,7 +100,7 @@ async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
             repair(damaged.as_ref(), &Clock::from_source(clock.clone())).unwrap();
             assert_eq!(problems(damaged.as_ref()), [""; 0], "{first}..{end}");
             let store = try_open(damaged).unwrap();
-            assert!(store.sessions().must_sync() && !store.sessions().is_filled());
+            assert!(store.sessions().must_sync() && !store.sessions().is_bootstrapped());
             assert_eq!(*store.sessions().context(), CausalContext::default());
             assert_ne!(store.identity().node, identity.node);
         }
@@ -168,7 +168,7 @@ async fn a_survey_skips_exactly_the_damaged_blocks() {
     let engine = rocks(dir.path());
     let mut damage = Damage::default();
     let mut visited = Vec::new();
-    survey(engine.as_ref(), all_keys(), &mut damage, &mut |key, _, _| {
+    scan_readable(engine.as_ref(), all_keys(), &mut damage, &mut |key, _, _| {
         visited.push(key);
         Ok(())
     })
@@ -238,7 +238,7 @@ async fn a_repair_keeps_what_it_can_prove() {
         for (seed, at) in [(1, "a"), (2, "b")] {
             let opened = Opened::with(rocks(&dir), &Fixed::new(START, seed), &settings);
             opened.store.write(put(at, &[7; 100])).await.unwrap();
-            opened.store.sessions().set_filled().await.unwrap();
+            opened.store.sessions().mark_bootstrapped().await.unwrap();
             before = Some((opened.store.identity(), opened.store.sessions().context()));
             opened.close();
         }
@@ -246,8 +246,9 @@ async fn a_repair_keeps_what_it_can_prove() {
         std::fs::write(dir.join("CURRENT"), "").unwrap();
 
         let clock = Fixed::new(START, 3);
-        let heals =
-            |has_peers| heal(&open_damaged(&dir), &Clock::from_source(clock.clone()), has_peers);
+        let heals = |has_peers| {
+            auto_repair(&open_damaged(&dir), &Clock::from_source(clock.clone()), has_peers)
+        };
         assert_eq!(heals(false).is_ok(), kept == Kept::Everything, "{what}, without peers");
         assert_eq!(heals(true).unwrap(), kept, "{what}");
         let engine = rocks(&dir);
@@ -257,7 +258,7 @@ async fn a_repair_keeps_what_it_can_prove() {
         let context = if kept == Kept::Records { Arc::default() } else { context };
         assert_eq!(opened.store.sessions().context(), context, "{what}");
         assert_eq!(opened.store.identity() == identity, kept == Kept::Everything, "{what}");
-        assert_eq!(opened.store.sessions().is_filled(), kept == Kept::Everything, "{what}");
+        assert_eq!(opened.store.sessions().is_bootstrapped(), kept == Kept::Everything, "{what}");
         opened.close();
     }
 }

@@ -228,7 +228,7 @@ async fn a_timestamp_alone_is_rejected_after_a_twin_was_displaced() {
         let swap = || expecting(put("a", b"x"), Expected::Timestamp(timestamp));
         store.sessions().apply(vec![(key("a"), lesser)]).await.unwrap();
         let displaced = store.sessions().apply(vec![(key("a"), greater.clone())]).await.unwrap();
-        assert_eq!(displaced, Applied { replaced: 1, ..Applied::default() });
+        assert_eq!(displaced, MergeResult { replaced: 1, ..MergeResult::default() });
         let refused = store.write(swap()).await;
         assert!(matches!(refused, Err(WriteError::PreconditionFailed { .. })));
         let exact = Expected::Version { uuid: greater.header.version.uuid, timestamp };

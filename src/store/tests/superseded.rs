@@ -221,7 +221,7 @@ async fn copies_of_deleted_values_make_room_before_the_report_of_a_lost_write() 
     for _ in 0..20 {
         let delete = store.run(None, |batch| {
             let stored = batch.current(&key("deleted"))?.unwrap();
-            (0..100).for_each(|_| batch.report(&key("deleted"), &stored, None, Causal::LetGo));
+            (0..100).for_each(|_| batch.report_lost(&key("deleted"), &stored, None, Causal::LetGo));
             Ok(())
         });
         delete.await.unwrap();

@@ -70,14 +70,14 @@ async fn a_touch_from_a_peer_reuses_the_local_value() {
             let touches = vec![(key("a"), touched.clone())];
             store.sessions().apply_pushed(Vec::new(), touches, vec![replaced]).await
         };
-        let lacks = || Applied { lacking: vec![key("a")], ..Applied::default() };
+        let lacks = || MergeResult { lacking: vec![key("a")], ..MergeResult::default() };
         assert_eq!(push(&header).await.unwrap(), lacks());
         assert_eq!(store.sessions().context().count(), 0, "must not count as seen");
         store.sessions().apply(vec![(key("a"), first)]).await.unwrap();
         for replaced in [1, 0] {
             let kept = 1 - replaced;
             let applied = push(&header).await.unwrap();
-            assert_eq!(applied, Applied { replaced, kept, ..Applied::default() });
+            assert_eq!(applied, MergeResult { replaced, kept, ..MergeResult::default() });
         }
         let entry = store.get(&key("a")).await.unwrap().unwrap();
         assert_eq!((entry.header, entry.body.unwrap()), (header.clone(), vec![7; 1000].into()));

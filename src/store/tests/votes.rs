@@ -150,10 +150,10 @@ async fn batch_numbers_rise_across_a_restart_within_one_second() {
     let engine = Arc::new(Memory::default());
     let clock = Fixed::still(START, 1);
     let opened = Opened::new(engine.clone(), &clock);
-    let first = opened.store.votes().count_start().await.unwrap();
+    let first = opened.store.votes().next_incarnation().await.unwrap();
     opened.close();
     let opened = Opened::new(engine, &clock);
-    assert!(opened.store.votes().count_start().await.unwrap() > first);
+    assert!(opened.store.votes().next_incarnation().await.unwrap() > first);
 }
 
 #[test]
@@ -216,11 +216,11 @@ async fn a_voter_takes_fetched_states_only_while_it_does_not_vote() {
     let ballot = old.first_ballot();
     let state = Proposal { ballot, base: None, head: Head::default(), rows: Vec::new() };
     let page = StatePage { proposals: vec![(Register::FIRST, state)], next: None };
-    store.votes().take_page(old.id(), page.clone()).await.unwrap();
+    store.votes().adopt_page(old.id(), page.clone()).await.unwrap();
     assert_eq!(store.votes().accepted_ballots().len(), 0);
     let new = old.followed_by(old.voters.clone());
     store.votes().learn_config(new.clone()).await.unwrap();
-    store.votes().take_page(new.id(), page).await.unwrap();
+    store.votes().adopt_page(new.id(), page).await.unwrap();
     assert_eq!(store.votes().accepted_ballots().len(), 1);
 }
 

@@ -86,7 +86,7 @@ pub enum WriteError {
     /// The range has too many values to delete atomically.
     #[error("too many values to delete in one step")]
     RangeTooLarge,
-    /// The node is in [`NodeMode::ReadOnly`](super::NodeMode::ReadOnly).
+    /// The node is in [`NodeMode::ReadOnly`](crate::NodeMode::ReadOnly).
     #[error("this node is in read_only mode")]
     ReadOnly,
     /// The disk is full. Writes resume automatically once there is space.

@@ -447,7 +447,7 @@ pub struct SupersededPage {
 
 /// The result of merging a batch of records from a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Applied {
+pub struct MergeResult {
     /// Records that were new, or replaced an older one.
     pub replaced: u64,
     /// Records that were already here or lost to a newer one.
@@ -456,7 +456,7 @@ pub struct Applied {
     /// cap on a site's runs.
     pub lacking: Vec<Key>,
     /// Live values that were removed because the peer had seen and discarded them.
-    pub let_go: u64,
+    pub discarded: u64,
     /// What a session still has to merge, because the batch was full.
     pub postponed: (Vec<(Key, Record)>, Vec<HeaderOnly>),
     /// Keys that stay empty because this node had already discarded the peer's record.
@@ -467,7 +467,7 @@ pub struct Applied {
     pub refused: u64,
 }
 
-impl Applied {
+impl MergeResult {
     /// Whether every record was merged.
     #[must_use]
     pub fn is_complete(&self) -> bool {
@@ -476,11 +476,11 @@ impl Applied {
 
     /// Adds the result of merging what was postponed.
     pub(super) fn extend(&mut self, next: Self) {
-        let Self { replaced, kept, lacking, let_go, postponed, absent, newer, refused } = next;
+        let Self { replaced, kept, lacking, discarded, postponed, absent, newer, refused } = next;
         self.replaced += replaced;
         self.kept += kept;
         self.lacking.extend(lacking);
-        self.let_go += let_go;
+        self.discarded += discarded;
         self.postponed = postponed;
         self.absent.extend(absent);
         self.newer.extend(newer);

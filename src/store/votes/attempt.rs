@@ -75,7 +75,7 @@ fn entry(Record { header, body }: &Record) -> Box<Entry> {
 }
 
 /// Returns a verdict without the values that are too large to keep.
-fn slim(verdict: &Verdict) -> Verdict {
+fn without_large_values(verdict: &Verdict) -> Verdict {
     let mut verdict = verdict.clone();
     match &mut verdict {
         Verdict::Written(receipt) => drop(receipt.patched.take_if(|it| it.len() > SMALL_BYTES_MAX)),
@@ -133,7 +133,7 @@ impl<'a> RegisterAttempt<'a> {
             }
         }
         if RegisterState::is_forgetting_due(&self.state.head, now) {
-            self.state.forget(now)?;
+            self.state.forget_old_uuids(now)?;
         }
         Ok(())
     }
@@ -215,14 +215,15 @@ impl<'a> RegisterAttempt<'a> {
             Task::Read(selection) => return Ok(Verdict::Values(self.state.select(selection)?)),
             Task::Write(write) => {
                 let id = RequestId::of_write(write);
-                return self.once(request, id, Some(&write.key), |it| it.write(request, write));
+                return self
+                    .decide_once(request, id, Some(&write.key), |it| it.write(request, write));
             }
             Task::Txn(txn) => {
                 let id = RequestId::of_txn(txn);
-                return self.once(request, id, None, |it| it.txn(request, txn));
+                return self.decide_once(request, id, None, |it| it.txn(request, txn));
             }
             Task::Settle => {}
-            Task::Correct(key, orphan) => self.correct(key, *orphan)?,
+            Task::Correct(key, orphan) => self.replace_orphan(key, *orphan)?,
             Task::Elect(current, next) => {
                 let chosen = self.state.next_config()?;
                 let is_decided = chosen.is_some_and(|chosen| chosen.epoch > self.config.epoch);
@@ -236,7 +237,7 @@ impl<'a> RegisterAttempt<'a> {
     }
 
     /// Calls `decide`, unless the request is a retry.
-    fn once(
+    fn decide_once(
         &mut self,
         request: &StrongRequest,
         id: Option<RequestId>,
@@ -257,7 +258,7 @@ impl<'a> RegisterAttempt<'a> {
             if request.is_admitted { Ok(()) } else { Err(WriteError::ReadOnly) }
         });
         if let RetryCheck::Retry(verdict) = checked? {
-            return Ok(self.refill(&request.task, verdict)?);
+            return Ok(self.restore_values(&request.task, verdict)?);
         }
         let mut verdict = decide(self).or_else(Verdict::of_error)?;
         if request.is_waiting
@@ -272,7 +273,7 @@ impl<'a> RegisterAttempt<'a> {
                 date: date.unwrap_or_default().max(self.time.latest),
                 uuid_date: date,
                 request: fingerprint.first_chunk().copied().unwrap_or_default(),
-                verdict: slim(&verdict),
+                verdict: without_large_values(&verdict),
             };
             self.state.remember(uuid, key, &response);
         }
@@ -301,8 +302,8 @@ impl<'a> RegisterAttempt<'a> {
         Ok(())
     }
 
-    /// Puts back the values that [`slim`] has removed, if the state still has them.
-    fn refill(&self, task: &Task, mut verdict: Verdict) -> Result<Verdict, StorageError> {
+    /// Puts back the values that [`without_large_values`] has removed, if the state still has them.
+    fn restore_values(&self, task: &Task, mut verdict: Verdict) -> Result<Verdict, StorageError> {
         match (task, &mut verdict) {
             (
                 Task::Write(Write { key, change: Change::Patch(_), .. }),
@@ -319,17 +320,17 @@ impl<'a> RegisterAttempt<'a> {
                 }
             }
             (Task::Write(Write { key, .. }), Verdict::Refused(..)) => {
-                self.refill_refusal(key, &mut verdict)?;
+                self.restore_refused_value(key, &mut verdict)?;
             }
             (_, Verdict::Refused(Some((_, key)), _)) => {
-                self.refill_refusal(&key.clone(), &mut verdict)?;
+                self.restore_refused_value(&key.clone(), &mut verdict)?;
             }
             _ => {}
         }
         Ok(verdict)
     }
 
-    fn refill_refusal(&self, key: &Key, verdict: &mut Verdict) -> Result<(), StorageError> {
+    fn restore_refused_value(&self, key: &Key, verdict: &mut Verdict) -> Result<(), StorageError> {
         if let Some(Some(current)) = verdict.failed_on()
             && current.body.is_none()
             && current.header.content.size() <= CURRENT_BYTES_MAX
@@ -344,7 +345,7 @@ impl<'a> RegisterAttempt<'a> {
         Ok(value.map(|it| it.body))
     }
 
-    fn correct(&mut self, key: &Key, orphan: Timestamp) -> Result<(), WriteError> {
+    fn replace_orphan(&mut self, key: &Key, orphan: Timestamp) -> Result<(), WriteError> {
         let value = self.load(key, None)?;
         // A later version replaces the orphan without any help.
         if value.as_ref().is_none_or(|it| it.header.version.timestamp <= orphan) {

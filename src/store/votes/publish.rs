@@ -10,7 +10,7 @@ use crate::engine::StorageError;
 use crate::format::Cause;
 use crate::state::strong_keys::is_orphan;
 use crate::types::{Causal, WriteError};
-use crate::write::merge::{Via, merge};
+use crate::write::merge::{MergeSource, merge};
 use kvs_core::model::{Content, Key, Record};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::quorum::{Ballot, Head, Register};
@@ -18,7 +18,7 @@ use kvs_core::proto::quorum::{Ballot, Head, Register};
 pub(crate) fn merge_chosen(
     batch: &mut WriteBatch<'_>,
     records: Vec<(Key, Record)>,
-    via: &Via,
+    source: &MergeSource,
 ) -> Result<(), WriteError> {
     // Merging raises the high-water mark, after which the writes of a fast clock would
     // keep their timestamps.
@@ -27,7 +27,7 @@ pub(crate) fn merge_chosen(
             break;
         }
     }
-    merge(batch, records, Vec::new(), via)?.require_all().map(drop)
+    merge(batch, records, Vec::new(), source)?.require_all().map(drop)
 }
 
 pub(crate) fn publish(
@@ -55,18 +55,18 @@ pub(crate) fn publish(
             && is_orphan(&config, key, &old.header)
             && old.header.content != record.header.content
         {
-            batch.report(key, &old, None, Causal::LetGo);
+            batch.report_lost(key, &old, None, Causal::LetGo);
         }
     }
-    merge_chosen(batch, made.records, &Via::Quorum)?;
+    merge_chosen(batch, made.records, &MergeSource::Quorum)?;
     let Some(whole) = whole else { return Ok(true) };
     let mut values = RegisterState::whole(&*batch.shared.engine, register, whole).values("")?;
-    let mut gone = batch.shared.votes.keys.of(register);
+    let mut gone = batch.shared.votes.keys.in_register(register);
     for (key, _) in &values {
         gone.remove(key);
     }
     values.retain(|(_, record)| !batch.has_seen(record.header.dot));
-    merge_chosen(batch, values, &Via::Quorum)?;
+    merge_chosen(batch, values, &MergeSource::Quorum)?;
     for key in gone {
         if let Some(old) = batch.current(&key)?
             && old.header.content != Content::Tombstone
@@ -95,7 +95,7 @@ pub(crate) fn surviving_values(
     let voted = if is_ahead { state.values("")? } else { Vec::new() };
     let mut voted: BTreeMap<_, _> = voted.into_iter().collect();
     let mut values = BTreeMap::new();
-    let mut keys = batch.shared.votes.keys.of(register);
+    let mut keys = batch.shared.votes.keys.in_register(register);
     keys.extend(voted.keys().cloned());
     for key in keys {
         let copied = batch.current(&key)?;

@@ -71,7 +71,7 @@ pub struct StrongRequest {
 pub struct StrongBatch {
     /// The voter.
     pub voter: NodeId,
-    /// The [start](crate::Votes::count_start) of its process, and a counter.
+    /// The [start](crate::Votes::next_incarnation) of its process, and a counter.
     pub number: (u64, u64),
     /// The seed and epoch of its configuration at the time.
     pub made_in: (u64, u64),

@@ -172,7 +172,7 @@ impl<'a> RegisterState<'a> {
         row.map(|row| decode(name, &row)).transpose()
     }
 
-    fn starting(&self, prefix: &str) -> Result<Rows, StorageError> {
+    fn rows_with_prefix(&self, prefix: &str) -> Result<Rows, StorageError> {
         let mut rows = if self.base.is_some() {
             read_rows(self.engine, self.register, prefix)?
         } else {
@@ -208,7 +208,7 @@ impl<'a> RegisterState<'a> {
     /// Returns the values whose keys start with `prefix`.
     pub(super) fn values(&self, prefix: &str) -> Result<Vec<(Key, Record)>, StorageError> {
         let mut values = Vec::new();
-        for (name, row) in self.starting(&format!("{VALUE}{prefix}"))? {
+        for (name, row) in self.rows_with_prefix(&format!("{VALUE}{prefix}"))? {
             let key = checked_key(name.get(VALUE.len()..).unwrap_or_default().as_bytes())?;
             let record = self.checked(&key, decode(&name, &row)?)?;
             values.push((key, record));
@@ -260,7 +260,7 @@ impl<'a> RegisterState<'a> {
     pub(crate) fn drop_dedup_entries(&mut self, config: &VoterConfig) -> Result<(), StorageError> {
         let voters = config.voters.iter().chain(&config.previous);
         let kept: Vec<_> = voters.map(|voter| dedup_name(voter.id)).collect();
-        let stale = self.starting(DEDUP)?.into_keys().filter(|name| !kept.contains(name));
+        let stale = self.rows_with_prefix(DEDUP)?.into_keys().filter(|name| !kept.contains(name));
         self.changed.extend(stale.map(|name| (name, None)));
         Ok(())
     }
@@ -281,7 +281,7 @@ impl<'a> RegisterState<'a> {
         self.changed.insert(uuid_name(uuid, key), Some(row.into()));
     }
 
-    /// Whether [`Self::forget`] has work to do.
+    /// Whether [`Self::forget_old_uuids`] has work to do.
     pub(crate) fn is_forgetting_due(head: &Head, now: Timestamp) -> bool {
         let is_old = |since| now.since(since) > REMEMBERED_FOR + REMEMBERED_FOR / SLACK;
         head.remembered > REMEMBERED_MAX + REMEMBERED_MAX / u64::from(SLACK)
@@ -289,9 +289,9 @@ impl<'a> RegisterState<'a> {
     }
 
     /// Forgets the earliest uuids until the rest are within the limits.
-    pub(super) fn forget(&mut self, now: Timestamp) -> Result<(), StorageError> {
+    pub(super) fn forget_old_uuids(&mut self, now: Timestamp) -> Result<(), StorageError> {
         let mut all = Vec::new();
-        for (name, row) in self.starting(UUID)? {
+        for (name, row) in self.rows_with_prefix(UUID)? {
             let RememberedVerdict { date, uuid_date, .. } = decode(&name, &row)?;
             all.push((date, uuid_date, weight(&row), name));
         }

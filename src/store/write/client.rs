@@ -181,7 +181,11 @@ fn load(
     needs_value: impl FnOnce(&Stored) -> bool,
 ) -> Result<Option<Arc<Stored>>, StorageError> {
     let Some(mut stored) = batch.current(key)? else { return Ok(None) };
-    if stored.header.expires_at.is_some_and(|end| batch.shared.clocks.hides(end, batch.now)) {
+    if stored
+        .header
+        .expires_at
+        .is_some_and(|end| batch.shared.clocks.expires_prematurely(end, batch.now))
+    {
         return Err(StorageError::Hidden);
     }
     if stored.inline().is_none() && stored.is_live(batch.now) && needs_value(&stored) {

@@ -17,7 +17,7 @@ use crate::engine::StorageError;
 use crate::format::records::has_value;
 use crate::format::{Cause, NewValue, Stored};
 use crate::state::UnionLimits;
-use crate::types::{Applied, Causal, WriteError};
+use crate::types::{Causal, MergeResult, WriteError};
 use kvs_core::model::{Content, Dot, Header, Key, Record};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::wire::HeaderOnly;
@@ -29,7 +29,7 @@ const REPORTING_BYTES_MAX: usize = 8 << 20;
 const CACHED_MAX: usize = 256;
 
 /// How the records arrived.
-pub(crate) enum Via {
+pub(crate) enum MergeSource {
     Push {
         /// The writes that the pushed ones replaced.
         replaced: Vec<Dot>,
@@ -69,9 +69,9 @@ pub(crate) fn merge(
     batch: &mut WriteBatch<'_>,
     records: Vec<(Key, Record)>,
     headers: Vec<HeaderOnly>,
-    via: &Via,
-) -> Result<Applied, WriteError> {
-    let is_session = matches!(via, Via::Session { .. });
+    source: &MergeSource,
+) -> Result<MergeResult, WriteError> {
+    let is_session = matches!(source, MergeSource::Session { .. });
     // The clock may have been stepped since the session was opened.
     if is_session && !batch.may_share() {
         return Err(StorageError::Unconfirmed.into());
@@ -81,23 +81,25 @@ pub(crate) fn merge(
     let (mut records, mut headers) = (records.into_iter(), headers.into_iter());
     let with_values = records.by_ref().map(|(key, r)| (key, Some((r.header, Some(r.body)))));
     let without = headers.by_ref().map(|(key, header)| (key, header.map(|h| (h, None))));
-    let mut applied = Applied::default();
+    let mut applied = MergeResult::default();
     for (key, sent) in with_values.chain(without) {
         let write = sent.as_ref().map(|(header, _)| (header.dot, header.version.timestamp));
-        let outcome = match (via, write) {
-            (Via::Push { .. }, Some((dot, _))) if !batch.has_room_for(dot) => MergeOutcome::Lacking,
-            _ => merge_key(batch, &key, sent, via, is_low)?,
+        let outcome = match (source, write) {
+            (MergeSource::Push { .. }, Some((dot, _))) if !batch.has_room_for(dot) => {
+                MergeOutcome::Lacking
+            }
+            _ => merge_key(batch, &key, sent, source, is_low)?,
         };
         let is_merged =
             matches!(outcome, MergeOutcome::Taken | MergeOutcome::Newer | MergeOutcome::Kept);
         // A write that counted as seen without being merged would look deleted to the peers.
         if is_merged && let Some((dot, timestamp)) = write {
-            batch.totals().raise(timestamp);
+            batch.totals().raise_high_water(timestamp);
             // A session delivers records in key order, which would fragment the context into
             // millions of runs. Their dots are added when they are replaced, or with the peer's
             // context at the end.
             if !is_session {
-                batch.see(dot);
+                batch.mark_seen(dot);
             }
         }
         let ends_empty = matches!(outcome, MergeOutcome::Empty | MergeOutcome::Removed);
@@ -111,7 +113,7 @@ pub(crate) fn merge(
             MergeOutcome::Taken => applied.replaced += 1,
             MergeOutcome::Refused => applied.refused += 1,
             MergeOutcome::Newer | MergeOutcome::Kept => applied.kept += 1,
-            MergeOutcome::Removed => applied.let_go += 1,
+            MergeOutcome::Removed => applied.discarded += 1,
             MergeOutcome::Lacking => applied.lacking.push(key),
             MergeOutcome::Empty => {}
         }
@@ -122,11 +124,11 @@ pub(crate) fn merge(
     }
     applied.postponed = (records.collect(), headers.collect());
     // Without its successor, a replaced write would look deleted too.
-    if let Via::Push { replaced } = via
+    if let MergeSource::Push { replaced } = source
         && applied.is_complete()
     {
         for dot in replaced {
-            batch.see(*dot);
+            batch.mark_seen(*dot);
         }
     }
     Ok(applied)
@@ -136,7 +138,7 @@ fn merge_key(
     batch: &mut WriteBatch<'_>,
     key: &Key,
     sent: Option<Sent>,
-    via: &Via,
+    source: &MergeSource,
     is_low: bool,
 ) -> Result<MergeOutcome, StorageError> {
     let current = batch.current(key)?;
@@ -147,7 +149,8 @@ fn merge_key(
     }
     // A resumed snapshot or a restamped copy can use one dot twice. The versions then decide.
     let is_twin = ours.map(|ours| ours.dot) == theirs.map(|theirs| theirs.dot);
-    let peer_has_seen = |dot| matches!(via, Via::Session { seen, .. } if seen.contains(dot));
+    let peer_has_seen =
+        |dot| matches!(source, MergeSource::Session { seen, .. } if seen.contains(dot));
     let ours = ours.filter(|ours| is_twin || !peer_has_seen(ours.dot));
     let sent = sent.filter(|(theirs, _)| is_twin || !batch.has_seen(theirs.dot));
     if let Some(sent) = sent.filter(|(theirs, _)| theirs.beats(ours)) {
@@ -158,14 +161,14 @@ fn merge_key(
         if is_low && !frees_space {
             return Ok(MergeOutcome::Refused);
         }
-        return Ok(take(batch, key, current.as_deref(), sent, via));
+        return Ok(store_peer_record(batch, key, current.as_deref(), sent, source));
     }
     if ours.is_some() {
         return Ok(MergeOutcome::Newer);
     }
     let Some(current) = current else { return Ok(MergeOutcome::Empty) };
-    if let Via::Session { limits, .. } = via
-        && batch.follows_gap(key, &current.header)
+    if let MergeSource::Session { limits, .. } = source
+        && batch.is_after_gap(key, &current.header)
     {
         limits.stop_at(current.header.dot);
         return Ok(MergeOutcome::Kept);
@@ -185,20 +188,20 @@ fn merge_key(
         return Ok(MergeOutcome::Refused);
     }
     let causal = if batch.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
-    batch.report(key, &current, None, causal);
+    batch.report_lost(key, &current, None, causal);
     batch.announce(key, &current.header, Cause::ObservedRemove);
     batch.remove(key, &current);
-    batch.pending.let_go += 1;
+    batch.pending.discarded += 1;
     Ok(MergeOutcome::Removed)
 }
 
 /// Replaces `current` with the peer's record.
-fn take(
+fn store_peer_record(
     batch: &mut WriteBatch<'_>,
     key: &Key,
     current: Option<&Stored>,
     sent: Sent,
-    via: &Via,
+    source: &MergeSource,
 ) -> MergeOutcome {
     let (header, body) = sent;
     let value = match body {
@@ -209,8 +212,9 @@ fn take(
     let causal = match current {
         _ if key.is_strong() => None,
         Some(old) if batch.is_local(&old.header) => {
+            let dot = old.header.dot;
             let is_unseen =
-                matches!(via, Via::Session { seen, .. } if !seen.contains(old.header.dot));
+                matches!(source, MergeSource::Session { seen, .. } if !seen.contains(dot));
             batch.conflict(&old.header, &header, is_unseen)
         }
         // An older write is no successor, so this may be the last copy of the value.
@@ -220,13 +224,14 @@ fn take(
         }
         _ => None,
     };
-    batch.pending.let_go += u64::from(causal == Some(Causal::LetGo));
+    batch.pending.discarded += u64::from(causal == Some(Causal::LetGo));
     if key.is_strong() {
-        let own = if let Via::Session { limits, .. } = via { Some(limits) } else { None };
+        let own =
+            if let MergeSource::Session { limits, .. } = source { Some(limits) } else { None };
         batch.shared.sync.note_arrival(header.dot, own);
     }
     // Only a client's writes are pushed.
-    let cause = if matches!(via, Via::Quorum) { Cause::Client } else { Cause::Peer };
+    let cause = if matches!(source, MergeSource::Quorum) { Cause::Client } else { Cause::Peer };
     batch.replace(key, current, (header, value), causal, cause);
     MergeOutcome::Taken
 }

@@ -4,7 +4,7 @@
 //! Clients whose commit failed are told that the outcome is unknown. If their writes did reach the
 //! disk, they become visible after recovery, and the next sync session replicates them.
 //!
-//! If the failure was caused by [damage](crate::repair::damage), the database is repaired first. If the
+//! If the failure was caused by [damage](crate::Damage), the database is repaired first. If the
 //! repair would lose records, a member first waits for a peer to fetch them from, because it cannot
 //! serve between the repair and that sync.
 
@@ -18,9 +18,9 @@ use super::writer::Writer;
 use crate::batch::CommitError;
 use crate::engine::{Family, StorageError};
 use crate::format::meta;
-use crate::repair::{Kept, heal};
+use crate::repair::{Kept, auto_repair};
 use crate::state::disk::CHECK_EVERY;
-use crate::state::{CachedMeta, CausalState, Identity, SavedTree, Tree, Window};
+use crate::state::{CachedMeta, CausalState, FeedWindow, Identity, SavedTree, Tree};
 use crate::types::WriteError;
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
@@ -62,7 +62,7 @@ fn rejection(why: &StorageError) -> WriteError {
 impl Writer {
     /// Blocks until storage has been reopened or every store handle has been dropped.
     pub(super) fn recover_blocking(&mut self, mut why: StorageError) {
-        let mut next = self.first_attempt(&mut why);
+        let mut next = self.begin_recovery(&mut why);
         while let Some(until) = next {
             match self.queue.try_recv() {
                 Ok(job) => self.parked.reject(job, rejection(&why)),
@@ -70,7 +70,7 @@ impl Writer {
                 Err(TryRecvError::Empty) if self.shared.clock.instant() < until => {
                     std::thread::sleep(POLL_EVERY);
                 }
-                Err(TryRecvError::Empty) => next = self.attempt(&mut why),
+                Err(TryRecvError::Empty) => next = self.try_reopen(&mut why),
             }
         }
     }
@@ -80,12 +80,12 @@ impl Writer {
     pub(super) async fn recover(&mut self, mut why: StorageError) {
         use kvs_runtime::blocking::allow;
 
-        let mut next = allow(|| self.first_attempt(&mut why));
+        let mut next = allow(|| self.begin_recovery(&mut why));
         while let Some(until) = next {
             match tokio::time::timeout_at(until, self.queue.recv()).await {
                 Ok(Some(job)) => self.parked.reject(job, rejection(&why)),
                 Ok(None) => return,
-                Err(_) => next = allow(|| self.attempt(&mut why)),
+                Err(_) => next = allow(|| self.try_reopen(&mut why)),
             }
         }
     }
@@ -101,22 +101,22 @@ impl Writer {
         }
     }
 
-    /// Like [`Self::attempt`], but first pauses if the last recovery did not last.
-    fn first_attempt(&mut self, why: &mut StorageError) -> Option<Instant> {
+    /// Like [`Self::try_reopen`], but first pauses if the last recovery did not last.
+    fn begin_recovery(&mut self, why: &mut StorageError) -> Option<Instant> {
         log_failure(why);
         let now = self.shared.clock.instant();
         let commit = self.shared.cached_meta().marker.number;
         let is_stable = |(at, then)| now - at >= STABLE_AFTER || commit >= then + STABLE_COMMITS;
         if self.recovered_at.is_none_or(is_stable) {
             self.recovery_pause = Duration::ZERO;
-            return self.attempt(why);
+            return self.try_reopen(why);
         }
         self.shared.disk().set_recovering(Some(why));
         Some(self.back_off())
     }
 
     /// Tries to reopen storage. On failure, updates `why` and returns when to try again.
-    fn attempt(&mut self, why: &mut StorageError) -> Option<Instant> {
+    fn try_reopen(&mut self, why: &mut StorageError) -> Option<Instant> {
         self.shared.disk().set_recovering(Some(why));
         let can_commit = std::mem::take(&mut self.can_commit);
         if why.is_damage()
@@ -150,7 +150,7 @@ impl Writer {
 
     /// If a commit ran out of file descriptors, reopens storage once to learn whether anything was
     /// written.
-    pub(super) fn resolve(&self, error: CommitError) -> CommitError {
+    pub(super) fn resolve_commit_outcome(&self, error: CommitError) -> CommitError {
         let CommitError::NoDescriptor { error, at } = error else { return error };
         if self.reopen().is_ok() && self.shared.feed.window().log.next <= at {
             tracing::warn!(%error, "rejected a group of writes; nothing was written");
@@ -166,7 +166,7 @@ impl Writer {
         // The records may no longer be those that the contexts of running sessions describe.
         shared.reopenings.fetch_add(1, Ordering::SeqCst);
         engine.reopen()?;
-        shared.recent.forget();
+        shared.recent.clear();
         shared.check_disk()?;
         let identity: Option<Identity> = meta::get(engine, meta::IDENTITY)?;
         if identity != Some(shared.identity) {
@@ -178,10 +178,10 @@ impl Writer {
         // If the feed was dropped, skipping a position tells its readers that they missed something.
         let begin_min = shared.feed.window().log.next + 1;
         let window =
-            Window::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
+            FeedWindow::open(engine, &shared.clock, shared.settings.boot.as_deref(), begin_min)?;
         let mut cached_meta = CachedMeta::load(engine)?;
         let sum = tree.merkle.root().all;
-        cached_meta.marker = cached_meta.marker.vouch(shared.settings.merkle_key, sum)?;
+        cached_meta.marker = cached_meta.marker.verify_sum(shared.settings.merkle_key, sum)?;
         shared.publish_cached_meta(&cached_meta);
         shared.votes.reload(engine)?;
         let causal_state = CausalState::load(engine)?;
@@ -208,7 +208,7 @@ impl Writer {
         // A site goes on serving after any repair.
         let may_lose = shared.is_site() || shared.disk().may_lose_records;
         shared.disk().postpones_repair = false;
-        match heal(shared.engine.as_ref(), &shared.clock, may_lose) {
+        match auto_repair(shared.engine.as_ref(), &shared.clock, may_lose) {
             Ok(Kept::Everything) => None,
             Ok(Kept::CausalContext | Kept::Votes | Kept::Records) => {
                 shared.repaired.cancel();

@@ -50,7 +50,9 @@ pub(crate) fn mark_expired(
     // `next()` saturates at the maximum timestamp.
     revived.retain(|(at, ..)| *at > now);
     for entry @ (_, key, family) in expired.iter().chain(&revived) {
-        let Some(mut stored) = listed(batch, entry)?.map(Arc::unwrap_or_clone) else { continue };
+        let Some(mut stored) = indexed_record(batch, entry)?.map(Arc::unwrap_or_clone) else {
+            continue;
+        };
         if *family == Family::Expiry {
             batch.announce_expiry(key, &stored);
             stored.flags.ends_early = false;
@@ -72,7 +74,7 @@ fn is_over_limit(batch: &WriteBatch<'_>) -> bool {
 }
 
 /// Whether dead records have to make room, so that live ones are not refused.
-fn is_in_the_way(batch: &WriteBatch<'_>) -> bool {
+fn needs_disk_space(batch: &WriteBatch<'_>) -> bool {
     batch.pending.stamps.totals.dead_bytes > batch.shared.disk().headroom
 }
 
@@ -88,7 +90,7 @@ pub(crate) fn drop_dead(batch: &mut WriteBatch<'_>, swept: &mut Swept) -> Result
     let expired_everywhere = batch.shared.clocks.rules.slowest(horizon.time);
     let mut to = cutoff;
     let mut work = 0;
-    if is_over_limit(batch) || is_in_the_way(batch) {
+    if is_over_limit(batch) || needs_disk_space(batch) {
         to = Timestamp::MAX;
         work = drop_outlived(batch, expired_everywhere.next(), swept)?;
     }
@@ -103,12 +105,13 @@ pub(crate) fn drop_dead(batch: &mut WriteBatch<'_>, swept: &mut Swept) -> Result
     dead.sort_unstable();
     for entry @ (at, key, family) in &dead {
         // Give the peers a moment to receive a tombstone.
-        let makes_room = is_in_the_way(batch) && batch.now.since(*at) >= settings.clock_drift_max;
+        let makes_room =
+            needs_disk_space(batch) && batch.now.since(*at) >= settings.clock_drift_max;
         let should_drop = *at <= cutoff || is_over_limit(batch) || makes_room;
         if !should_drop || work >= SWEEP_MAX {
             swept.more |= should_drop;
             due.add(*family, *at);
-        } else if let Some(stored) = listed(batch, entry)? {
+        } else if let Some(stored) = indexed_record(batch, entry)? {
             work += drop_record(batch, key, &stored, swept)?;
         }
     }
@@ -124,18 +127,18 @@ fn drop_outlived(
     swept: &mut Swept,
 ) -> Result<usize, StorageError> {
     let rules = batch.shared.clocks.rules;
-    let to = if is_in_the_way(batch) { batch.now } else { rules.slowest(batch.now) };
+    let to = if needs_disk_space(batch) { batch.now } else { rules.slowest(batch.now) };
     let from = from.max(batch.due().outlived);
     let found = read_index(&*batch.shared.engine, Family::Expired, from, to, SWEEP_MAX)?;
     swept.more |= found.len() == SWEEP_MAX;
     let mut work = 0;
     for entry @ (at, key, _) in &found {
-        if work >= SWEEP_MAX || !(is_over_limit(batch) || is_in_the_way(batch)) {
+        if work >= SWEEP_MAX || !(is_over_limit(batch) || needs_disk_space(batch)) {
             batch.due().outlived = *at;
             swept.more |= work >= SWEEP_MAX;
             break;
         }
-        if let Some(stored) = listed(batch, entry)?
+        if let Some(stored) = indexed_record(batch, entry)?
             && batch.skew_check().has_had_its_lifetime(&stored)
         {
             work += drop_record(batch, key, &stored, swept)?;
@@ -154,10 +157,10 @@ fn drop_record(
     swept: &mut Swept,
 ) -> Result<usize, StorageError> {
     // A sync session removes such a record later.
-    if batch.keeps_dead(key, stored)? || batch.follows_gap(key, &stored.header) {
+    if batch.must_keep_dead_record(key, stored)? || batch.is_after_gap(key, &stored.header) {
         return Ok(0);
     }
-    if is_in_the_way(batch) {
+    if needs_disk_space(batch) {
         batch.shared.disk().has_garbage = true;
     }
     // `remove` reads revisions that may have large values, and an error there would fail the
@@ -187,7 +190,7 @@ pub(crate) fn drop_histories(
     let mut dropped = 0;
     for (at, key) in entries.iter().filter_map(|entry| split_key(entry)) {
         let Ok(key) = Key::from_bytes(key) else { continue };
-        let stored = listed(batch, &(at, key.clone(), family))?;
+        let stored = indexed_record(batch, &(at, key.clone(), family))?;
         if let Some(stored) = stored.filter(|stored| stored.revisions.count > 0) {
             let revisions = history::drop_history(&mut batch.overlay, &key, &stored);
             batch.set_record(&key, Some(Stored { revisions, ..Arc::unwrap_or_clone(stored) }));
@@ -198,7 +201,7 @@ pub(crate) fn drop_histories(
 }
 
 /// Returns the record that an index entry points to, or deletes the entry if it is stale.
-fn listed(
+fn indexed_record(
     batch: &mut WriteBatch<'_>,
     (at, key, family): &IndexEntry,
 ) -> Result<Option<Arc<Stored>>, StorageError> {

@@ -169,7 +169,7 @@ impl Parked {
             Job::Request(mut request) => match request.ticket.take() {
                 None => self.execute(batch, request, responses),
                 Some(_) if request.is_abandoned() => {}
-                Some(ticket) => match judge_new(batch, &request, &ticket) {
+                Some(ticket) => match evaluate_new_ticket(batch, &request, &ticket) {
                     Ok(WaitVerdict::Wait) => self.park(request, ticket),
                     // Executing it now could fail a patch's `test` that it should wait for.
                     Ok(WaitVerdict::Compare) => responses.push(request.compare_again()),
@@ -222,7 +222,7 @@ impl Parked {
         let mut due: BTreeSet<_> = classes.iter().filter_map(|class| self.oldest(class)).collect();
         while let Some((number, class)) = due.pop_first() {
             let verdict = match self.requests.get(&number) {
-                Some((_, ticket)) => judge(batch, ticket, None, &mut bytes_left),
+                Some((_, ticket)) => evaluate_ticket(batch, ticket, None, &mut bytes_left),
                 // It was a retry of one that has just been executed, so its class moves on.
                 None => Ok(WaitVerdict::Decide),
             };
@@ -295,8 +295,8 @@ fn remove<K: Hash + Eq, V: Ord>(index: &mut HashMap<K, BTreeSet<V>>, key: &K, va
     }
 }
 
-/// Like [`judge`], but a retry or a request that the node would reject anyway does not wait.
-fn judge_new(
+/// Like [`evaluate_ticket`], but a retry or a request that the node would reject does not wait.
+fn evaluate_new_ticket(
     batch: &mut WriteBatch<'_>,
     request: &ClientRequest,
     ticket: &Ticket,
@@ -309,12 +309,12 @@ fn judge_new(
     let mut bytes_left = usize::MAX;
     match &request.id {
         Some(id) if retries::remembers(&mut batch.overlay, id, key)? => Ok(WaitVerdict::Decide),
-        _ => judge(batch, ticket, request.comparisons.as_deref(), &mut bytes_left),
+        _ => evaluate_ticket(batch, ticket, request.comparisons.as_deref(), &mut bytes_left),
     }
 }
 
 /// Evaluates a ticket's conditions against the current records, as far as `bytes_left` allows.
-fn judge(
+fn evaluate_ticket(
     batch: &mut WriteBatch<'_>,
     ticket: &Ticket,
     comparisons: Option<&[Comparison]>,

@@ -218,7 +218,7 @@ impl Writer {
     fn publish(&mut self, committed: Result<Pending, CommitError>) -> Result<(), StorageError> {
         let has_written = std::mem::take(&mut self.has_written);
         self.shared.disk().end_batch(has_written, self.shared.clock.instant());
-        let mut batch = match committed.map_err(|error| self.resolve(error)) {
+        let mut batch = match committed.map_err(|error| self.resolve_commit_outcome(error)) {
             Ok(batch) => batch,
             Err(failure) => {
                 self.respond(Some(&failure));
@@ -241,7 +241,7 @@ impl Writer {
             shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
         }
         shared.metrics.store_collected.inc_by(batch.collected);
-        shared.metrics.let_go.inc_by(batch.let_go);
+        shared.metrics.let_go.inc_by(batch.discarded);
         let entries = batch.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
         shared.recent.end_change(entries.take_while(|_| !batch.skips_cache));
         // The tree's lock and its update can wait for the disk too.
@@ -250,7 +250,7 @@ impl Writer {
         // it.
         let mut tree = shared.tree.write();
         let mut root = shared.root.lock();
-        root.follow(&batch.deltas);
+        root.apply(&batch.deltas);
         shared.scans.lock().end_change();
         // This must happen under the locks: a session must never see sums that are older than its
         // copy of the context.
@@ -260,7 +260,7 @@ impl Writer {
         shared.feed.broadcast(batch.feed);
         drop(root);
         self.respond(None);
-        let updated = tree.follow(shared.engine.as_ref(), &batch.deltas);
+        let updated = tree.apply(shared.engine.as_ref(), &batch.deltas);
         drop(tree);
         shared.disk().end_batch(false, shared.clock.instant());
         self.parked.is_stale |= updated.is_err();

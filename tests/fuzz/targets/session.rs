@@ -24,7 +24,7 @@ use kvs_runtime::telemetry::Metrics;
 use kvs_store::engine::{Engine, Family};
 use kvs_store::layout::{self, Body, Stored};
 use kvs_store::memory::Memory;
-use kvs_store::{Applied, ContextSnapshot, Exchange, Settings, Store};
+use kvs_store::{ContextSnapshot, Exchange, MergeResult, Settings, Store};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::ops::ControlFlow;
@@ -180,7 +180,11 @@ struct Merging {
 }
 
 impl Merging {
-    async fn merge(&mut self, records: Vec<(Key, Record)>, headers: Vec<HeaderOnly>) -> Applied {
+    async fn merge(
+        &mut self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+    ) -> MergeResult {
         assert!(records.iter().all(|(_, it)| it.is_intact()), "only authentic records merge");
         let applied = self.exchange.apply(records, headers).await.expect("memory does not fail");
         self.lacking.extend(applied.lacking.iter().cloned());

@@ -470,7 +470,10 @@ fn a_sole_members_jump_moves_only_sites_without_a_clock_and_only_if_it_lasts() {
                 if !follows {
                     shop.fleet.nodes[0].clock.step(-by_us);
                     shop.connect().await;
-                    assert_eq!(shop.fleet.store(0).expect("it is up").clocks().high_ahead(), None);
+                    assert_eq!(
+                        shop.fleet.store(0).expect("it is up").clocks().high_water_lead(),
+                        None
+                    );
                 }
             });
         }

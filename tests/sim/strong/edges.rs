@@ -328,7 +328,7 @@ fn a_single_voter_that_is_a_day_ahead_gives_no_lock_away() {
         cluster.0.network().uncut(cut);
         sleep(20 * SECOND).await;
         assert!(is_held(&cluster.write(1, lock()).await));
-        assert!(cluster.0.up().all(|up| up.store.clocks().high_ahead().is_none()));
+        assert!(cluster.0.up().all(|up| up.store.clocks().high_water_lead().is_none()));
     });
 }
 

@@ -110,7 +110,7 @@ async fn serve(
     let me = &hub.0.node.me;
     let store = hub.store();
     // The site will refuse earlier terms, so their timestamp must never be corrected.
-    store.hub().release(changed_at, connection.site_clock()).await?;
+    store.hub().finalize_timestamps(changed_at, connection.site_clock()).await?;
     let welcome = Welcome {
         protocol: connection.protocol,
         name: me.name.clone(),
@@ -225,7 +225,7 @@ impl Hub {
     /// Returns the time that a site will go by, whose machine's clock shows `theirs`.
     fn agree_on_time(&self, theirs: Timestamp) -> Result<Timestamp, CloseReason> {
         let now = self.clock().now();
-        if self.store().clocks().is_reference_for(theirs) {
+        if self.store().clocks().is_time_source_for(theirs) {
             return Ok(now);
         }
         if self.check_clock(theirs).is_ok() {

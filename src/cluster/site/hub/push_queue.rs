@@ -230,7 +230,7 @@ impl PushQueue {
                 let offers = self.take_frame(store).await?;
                 if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max() {
                     let site_clock = *site_clock.lock();
-                    store.hub().release(latest, site_clock).await?;
+                    store.hub().finalize_timestamps(latest, site_clock).await?;
                     in_flight.push_back(offers.iter().map(Offer::size).sum());
                     send(stream, &HubMessage::Records(offers)).await?;
                     // Not sooner, or a single write would be dropped for waiting out one slow frame.

@@ -183,14 +183,14 @@ impl Responder<'_> {
             checked.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
         let address = Some(link.peer().address.ip());
         let author = Author { site: Some(site.name.clone()), address, ..Author::default() };
-        let store = hub.store().by(Arc::new(author));
+        let store = hub.store().with_author(Arc::new(author));
         // The writer is shared with every client, so a site has only one job in it at a time.
         let mut busy = connection.busy.lock().await;
         rest(&mut busy, Duration::ZERO).await;
         let began = hub.clock().instant();
         let results = store
             .hub()
-            .take_from_site(share.clone(), site.quota_bytes, connection.site_clock(), offers)
+            .merge_from_site(share.clone(), site.quota_bytes, connection.site_clock(), offers)
             .await?;
         *busy += WRITE_COST_MAX.min(hub.clock().instant() - began);
         drop((busy, permit));
@@ -245,7 +245,7 @@ impl Responder<'_> {
     async fn release(&mut self, differences: &[Difference]) -> Result<(), LinkError> {
         let held = differences.iter().filter_map(|difference| difference.held.as_ref());
         let latest = held.map(|(header, _)| header.version.timestamp).max().unwrap_or_default();
-        Ok(self.hub.store().hub().release(latest, self.connection.site_clock()).await?)
+        Ok(self.hub.store().hub().finalize_timestamps(latest, self.connection.site_clock()).await?)
     }
 
     async fn fetch(

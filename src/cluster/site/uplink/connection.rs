@@ -159,13 +159,13 @@ impl Connection {
     /// Follows the hub's clock, whose last reading answered a message that was sent at `asked_at`.
     pub(super) async fn take_hub_time(&self, asked_at: Instant) -> Result<(), LinkError> {
         let reading @ (_, at) = *self.hub_clock.lock();
-        Ok(self.site.store().site().take_time(reading, at - asked_at).await?)
+        Ok(self.site.store().site().sync_to_hub_clock(reading, at - asked_at).await?)
     }
 
     /// Takes note of all the hub's runs of this site.
     pub(super) async fn learn_seen(&self, seen: CausalContext) -> Result<(), LinkError> {
         self.work().seen.unite(&seen);
-        if self.site.store().site().rise_above(seen).await? {
+        if self.site.store().site().advance_actor_past(seen).await? {
             return Ok(());
         }
         let why = "someone else with this site's join string has used up its write ids; remove the \
@@ -281,7 +281,7 @@ impl Connection {
             .blocking(|_| differences.iter().all(Difference::is_intact).then_some(differences));
         let differences =
             checked.await.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
-        let followed = store.site().follow_hub(&self.share, differences).await?;
+        let followed = store.site().apply_differences(&self.share, differences).await?;
         self.count_records("received", count);
         self.change(|work| {
             work.traffic.records_received += count;

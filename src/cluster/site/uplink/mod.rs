@@ -300,7 +300,7 @@ impl Site {
             drop(closing);
             downloads = std::mem::take(&mut connection.work().downloads);
             // If storage has failed, reopening it has the same effect.
-            let _ = self.store().site().lose_hub().await;
+            let _ = self.store().site().forget_hub_clock().await;
         }
     }
 }

@@ -97,7 +97,7 @@ impl Session<'_> {
                     (share.owns(it.dot.actor) && !seen.contains(it.dot)).then_some((key, it.dot))
                 })
             });
-            if !connection.site.store().site().give_up(found.await?).await? {
+            if !connection.site.store().site().abandon_writes(found.await?).await? {
                 connection.change(|work| work.pacer.set_back(Setback::DiskFull));
             }
         }
@@ -147,7 +147,7 @@ impl Session<'_> {
                 _ => dropped.push(Difference { key, goes: Some((dot, why)), held: None }),
             }
         }
-        site.store().site().follow_hub(share, dropped).await?;
+        site.store().site().apply_differences(share, dropped).await?;
         Ok(())
     }
 

@@ -108,7 +108,7 @@ impl Session<'_> {
                 connection.work().pacer.request_session();
             }
             site.state().uplink.last_sync_at = Some(now);
-        } else if store.clocks().high_ahead().is_some()
+        } else if store.clocks().high_water_lead().is_some()
             && let Some(high_water) = self.ask_high_water().await?
         {
             // A site that has shared a fast clock with its hub can be left with later timestamps than
@@ -186,7 +186,7 @@ impl Session<'_> {
     async fn show(&mut self, seen: CausalContext) -> Result<(), LinkError> {
         let site = &self.connection.site;
         site.store().site().serve_whole_scope().await?;
-        site.store().sessions().set_filled().await?;
+        site.store().sessions().mark_bootstrapped().await?;
         if site.0.node.syncing.send_if_modified(std::mem::take) {
             site.0.node.metrics.syncing.set(0);
             site.0.node.waits_for.send_replace(String::new());

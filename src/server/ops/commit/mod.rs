@@ -71,7 +71,7 @@ impl Ops {
         write.check(caller)?;
         self.recheck(caller)?;
         let store = match &caller.author {
-            Some(author) => self.node.store.0.by(Arc::clone(author)),
+            Some(author) => self.node.store.0.with_author(Arc::clone(author)),
             None => self.node.store.0.clone(),
         };
         let store = if options.is_retry { store.for_retry() } else { store };
@@ -85,7 +85,7 @@ impl Ops {
             let stop = self.stop.child_token();
             let wait = Some(Wait { until: self.clock().instant() + wait, stop: stop.clone() });
             let stopped = stop.clone();
-            let store = store.unless(move || stopped.is_cancelled() || has_lost_access());
+            let store = store.cancel_if(move || stopped.is_cancelled() || has_lost_access());
             // Both are boxed to keep the future of an ordinary write small.
             let mut work = Box::pin(write.apply(Context { ops: self, caller, store, wait }));
             tokio::select! {
@@ -100,7 +100,7 @@ impl Ops {
         } else {
             let in_flight = self.in_flight.begin(caller);
             let store = if in_flight.is_within_share { store.never_shed() } else { store };
-            let store = store.unless(has_lost_access);
+            let store = store.cancel_if(has_lost_access);
             // An async block would hold the write's future twice, and copy it.
             let work = write.apply(Context { ops: self, caller, store, wait: None });
             let work = work.inspect(move |_| drop((in_flight, options.body)));

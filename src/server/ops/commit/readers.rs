@@ -174,7 +174,7 @@ impl StoreReader {
     }
 
     pub(in crate::ops) async fn count_some_lost_writes(&self) -> Option<u32> {
-        self.0.reports().count_some().await.ok()
+        self.0.reports().count_capped().await.ok()
     }
 
     pub(in crate::ops) fn update_site_reports(&self, index: &mut SiteReports) -> Read<()> {
@@ -208,7 +208,7 @@ impl StoreReader {
     }
 
     pub(in crate::ops) fn foreign_quorum(&self) -> Option<String> {
-        self.0.votes().foreign()
+        self.0.votes().foreign_quorum()
     }
 
     pub(in crate::ops) fn is_quorum_founded(&self) -> bool {
@@ -233,7 +233,7 @@ impl StoreReader {
     }
 
     pub(in crate::ops) async fn narrowed(&self, scope: &SiteScope) {
-        self.0.site().narrowed(scope).await;
+        self.0.site().await_narrower_scope(scope).await;
     }
 
     pub(in crate::ops) fn is_unsent(&self, dot: Dot) -> bool {
@@ -276,7 +276,7 @@ impl StoreReader {
     }
 
     pub(in crate::ops) fn high_ahead(&self) -> Option<Duration> {
-        self.0.clocks().high_ahead()
+        self.0.clocks().high_water_lead()
     }
 
     pub(in crate::ops) fn admission(&self) -> WriteAdmission<'_> {

@@ -86,7 +86,9 @@ impl Consul<'_> {
         drop(current);
         let free = self.locks().free_all(caller, orphans);
         // A local read must work without a majority, and any read on a full disk.
-        if consistency == Consistency::Local || self.ops.store().disk().merge_pause().is_some() {
+        if consistency == Consistency::Local
+            || self.ops.store().disk().merge_pause_reason().is_some()
+        {
             drop(tokio::time::timeout(FREEING_WAIT, free).await);
         } else {
             free.await?;

@@ -21,7 +21,7 @@ use crate::engine::Engine;
 use crate::engine::rocks::Checkpoint;
 use crate::engine::rocks::{DATABASE_DIR, Rocks};
 use crate::repair::verify::verify;
-use crate::state::Turn;
+use crate::state::BackupPermit;
 use crate::state::disk::CHECK_EVERY;
 use crate::state::strong_keys::visit_strong;
 use crate::types::BackupError;
@@ -47,7 +47,7 @@ pub struct Snapshot<'a> {
     store: &'a Store,
     made_at: Timestamp,
     checkpoint: Arc<Checkpoint>,
-    turn: Turn<'a>,
+    permit: BackupPermit<'a>,
 }
 
 impl Drop for Snapshot<'_> {
@@ -63,14 +63,14 @@ impl<'a> Disk<'a> {
     /// See [`BackupError`].
     pub async fn snapshot(self) -> Result<Snapshot<'a>, BackupError> {
         let shared = &self.store.shared;
-        let turn = shared.backups.turn().await?;
+        let permit = shared.backups.acquire().await?;
         let made_at = shared.clock.now();
         let checkpoint = self.store.blocking(|store| {
             // `backup.dir` may now be on another node's disk, whose backups this one would push out.
             store.shared.check_disk()?;
             store.shared.engine.checkpoint()
         });
-        Ok(Snapshot { store: self.store, made_at, checkpoint: Arc::new(checkpoint.await?), turn })
+        Ok(Snapshot { store: self.store, made_at, checkpoint: Arc::new(checkpoint.await?), permit })
     }
 
     /// Lists the backups in `dir` with their names, newest first.
@@ -79,7 +79,7 @@ impl<'a> Disk<'a> {
     /// Fails if that disk does not respond.
     pub async fn backups(self, dir: PathBuf) -> Result<Vec<(String, Backup)>, BackupError> {
         let shared = &self.store.shared;
-        shared.backup_lists.turn().await?.run(&shared.clock, move |_| Ok(list(&dir))).await
+        shared.backup_lists.acquire().await?.run(&shared.clock, move |_| Ok(list(&dir))).await
     }
 
     /// Deletes all but the newest `keep` scheduled backups in `dir`.
@@ -88,8 +88,8 @@ impl<'a> Disk<'a> {
     /// Fails if a backup cannot be deleted.
     pub async fn delete_old_backups(self, dir: PathBuf, keep: usize) -> Result<(), BackupError> {
         let shared = &self.store.shared;
-        let turn = shared.backups.turn().await?;
-        turn.run(&shared.clock, move |step| Ok(delete_old(&dir, keep, step)?)).await
+        let permit = shared.backups.acquire().await?;
+        permit.run(&shared.clock, move |step| Ok(delete_old(&dir, keep, step)?)).await
     }
 
     /// Whether a call to the backups' disk is hanging.
@@ -133,7 +133,7 @@ impl Snapshot<'_> {
         let shared = &self.store.shared;
         let (checkpoint, target) = (self.checkpoint.clone(), dir.clone());
         let (reserve, partial) = (shared.settings.free_bytes_min, self.partial(&dir));
-        let sequence = self.turn.run(&shared.clock, move |step| {
+        let sequence = self.permit.run(&shared.clock, move |step| {
             remove_backup(&partial, step)?;
             prepare(&target, &checkpoint, reserve)
         });
@@ -165,7 +165,7 @@ impl Snapshot<'_> {
             // Don't leave this to the next attempt, because the disk may be full.
             made.inspect_err(|_| drop(fs::remove_dir_all(&partial)))
         };
-        self.turn.run(&shared.clock, copy).await
+        self.permit.run(&shared.clock, copy).await
     }
 
     /// The name is always the same, so that the next backup removes one that was interrupted.

@@ -126,7 +126,7 @@ async fn a_group_is_confirmed_only_if_it_is_what_the_voters_have() {
     let [left, right, lock] = ["strong/@bank/left", "strong/@bank/right", "strong/@job/lock"];
     let record = |number: u128| crate::tests::foreign(1_000_000_000, number, Some(b"v"));
     let held = [(left, 1), (lock, 3)].map(|(at, number)| (Key::parse(at).unwrap(), record(number)));
-    store.votes().take_published(held.into()).await.unwrap();
+    store.votes().merge_published(held.into()).await.unwrap();
     let cases: [(&[(&str, u128)], bool); 4] = [
         (&[(left, 1), (lock, 3)], false),
         (&[(left, 1), (lock, 4)], false),

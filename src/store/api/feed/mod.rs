@@ -45,7 +45,7 @@ impl Feed<'_> {
 
     /// A position that includes every change that a read has seen so far. A commit is visible a
     /// moment before it is in the feed.
-    pub async fn settled_position(self) -> FeedPosition {
+    pub async fn position_after_barrier(self) -> FeedPosition {
         // The empty job is a barrier. It only fails if nothing can be committed.
         let _ = self.store.run(None, |_| Ok(())).await;
         self.position()

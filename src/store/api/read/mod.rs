@@ -47,7 +47,7 @@ impl Store {
 
     /// The blocking version of [`Self::get`].
     pub(super) fn get_now(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
-        let live = self.shared.live(key)?;
+        let live = self.shared.live_with_value(key)?;
         Ok(live.map(|(stored, body)| Entry { header: stored.header, body: Some(body) }))
     }
 
@@ -57,7 +57,7 @@ impl Store {
     /// Fails on a storage error or damaged data.
     pub async fn peek(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
         self.read_key(key, |shared, key| {
-            let found = shared.living(key)?.map(|it| shared.with_small_value(key, it));
+            let found = shared.live_record(key)?.map(|it| shared.with_small_value(key, it));
             Ok(found.transpose()?.map(Stored::into_entry))
         })
         .await
@@ -91,7 +91,7 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub async fn head(&self, key: &Key) -> Result<Option<Header>, StorageError> {
-        Ok(self.read_key(key, Shared::living).await?.map(|stored| stored.header))
+        Ok(self.read_key(key, Shared::live_record).await?.map(|stored| stored.header))
     }
 
     /// The blocking version of [`Self::head`].
@@ -99,7 +99,7 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn head_now(&self, key: &Key) -> Result<Option<Header>, StorageError> {
-        Ok(self.shared.living(key)?.map(|stored| stored.header))
+        Ok(self.shared.live_record(key)?.map(|stored| stored.header))
     }
 
     /// Returns the record of `key`, live or dead.
@@ -123,7 +123,7 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn record_now(&self, key: &Key) -> Result<Option<Record>, StorageError> {
-        let found = self.shared.whole(key)?;
+        let found = self.shared.record_with_value(key)?;
         Ok(found.map(|(stored, body)| Record { header: stored.header, body }))
     }
 

@@ -92,7 +92,7 @@ impl Store {
         let from = prefix.first();
         let to = prefix.end();
         let sums = async {
-            self.settle((&from, to.as_deref())).await.then_some(())?;
+            self.await_current_tree((&from, to.as_deref())).await.then_some(())?;
             Some(self.blocking(move |store| store.client_sums(&from, to.as_deref())).await)
         };
         let sums = tokio::select! {
@@ -138,19 +138,19 @@ impl Store {
 
     /// Waits until the Merkle tree reflects every visible write to `range`, and every expiry so far.
     /// Returns `false` if the writer has failed.
-    async fn settle(&self, range: KeyBounds<'_>) -> bool {
+    async fn await_current_tree(&self, range: KeyBounds<'_>) -> bool {
         // During a repair, the writer would not even reject the barrier.
         if !matches!(self.disk().fault(), None | Some(StorageFault::Low { .. })) {
             return false;
         }
         // A sweep stops being due while its keys still count as changing, so the order matters.
-        if !self.shared.is_due() && !self.shared.scans.lock().is_changing(range) {
+        if !self.shared.is_sweep_due() && !self.shared.scans.lock().is_changing(range) {
             return true;
         }
         let catch_up = async {
             // The empty job is a barrier: once it completes, all earlier commits have been published.
             self.run(None, |_| Ok(())).await?;
-            while self.shared.is_due() && self.maintenance().sweep().await?.more {}
+            while self.shared.is_sweep_due() && self.maintenance().sweep().await?.more {}
             Ok::<_, WriteError>(())
         };
         catch_up.await.is_ok()

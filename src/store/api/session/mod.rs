@@ -20,8 +20,8 @@ use super::write::prefetch::Prefetch;
 use crate::format::meta;
 use crate::shared::Shared;
 use crate::state::UnionLimits;
-use crate::types::{Applied, WriteError};
-use crate::write::merge::{Via, merge};
+use crate::types::{MergeResult, WriteError};
+use crate::write::merge::{MergeSource, merge};
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::membership::MEMBERS_MAX;
@@ -65,7 +65,7 @@ pub struct Exchange {
     theirs: Arc<CausalContext>,
     their_high_water: Timestamp,
     /// How many live values the session has removed.
-    let_go: u64,
+    discarded: u64,
 }
 
 /// Replication's view of the store: sessions, pushes, and who has seen which writes.
@@ -89,13 +89,13 @@ impl SyncSessions<'_> {
             let limits = self.store.shared.sync.begin_session();
             let is_open = self.store.run(None, move |batch| Ok(batch.confirm_clock(reading)?));
             if is_open.await? {
-                return Ok(Some(self.opening(reopenings, limits)));
+                return Ok(Some(self.context_snapshot(reopenings, limits)));
             }
         }
         Ok(None)
     }
 
-    fn opening(self, reopenings: u64, limits: Arc<UnionLimits>) -> ContextSnapshot {
+    fn context_snapshot(self, reopenings: u64, limits: Arc<UnionLimits>) -> ContextSnapshot {
         let causal_state = self.store.shared.causal_state.lock();
         ContextSnapshot {
             context: causal_state.context.clone(),
@@ -122,8 +122,8 @@ impl SyncSessions<'_> {
         {
             return Err(ExchangeError::NewActor);
         }
-        let written = self.written(&own.context);
-        let seen = self.written(&theirs);
+        let written = self.local_writes_in(&own.context);
+        let seen = self.local_writes_in(&theirs);
         let mut seen_by_peer = self.store.shared.sync.seen_by_peer.lock();
         if seen_by_peer.len() > MEMBERS_MAX {
             seen_by_peer.pop_first();
@@ -140,7 +140,7 @@ impl SyncSessions<'_> {
             own: own.clone(),
             theirs,
             their_high_water,
-            let_go: 0,
+            discarded: 0,
         })
     }
 
@@ -166,7 +166,7 @@ impl SyncSessions<'_> {
 
     /// Records that `peer` has seen these writes.
     pub fn note_seen(self, peer: NodeId, seen: &CausalContext) {
-        let seen = &self.written(seen);
+        let seen = &self.local_writes_in(seen);
         if let Some(known) = self.store.shared.sync.seen_by_peer.lock().get_mut(&peer) {
             known.unite(seen);
         }
@@ -176,14 +176,14 @@ impl SyncSessions<'_> {
     /// with it.
     #[must_use]
     pub fn unseen(self, peer: NodeId) -> Option<u64> {
-        let written = self.written(&self.context());
+        let written = self.local_writes_in(&self.context());
         Some(written.without(self.store.shared.sync.seen_by_peer.lock().get(&peer)?).count())
     }
 
     /// Counts the local writes that none of `peers` has seen. Returns `None` if that cannot be
     /// known until a session has taken place.
     pub fn unreplicated(self, peers: impl IntoIterator<Item = NodeId>) -> Option<u64> {
-        let mut written = self.written(&self.context());
+        let mut written = self.local_writes_in(&self.context());
         let seen_by_peer = self.store.shared.sync.seen_by_peer.lock();
         let seen: Vec<_> = peers.into_iter().map(|peer| seen_by_peer.get(&peer)).collect();
         seen.iter().flatten().for_each(|seen| written.remove(seen));
@@ -195,7 +195,7 @@ impl SyncSessions<'_> {
     ///
     /// # Errors
     /// See [`Self::apply_pushed`].
-    pub async fn apply(self, records: Vec<(Key, Record)>) -> Result<Applied, WriteError> {
+    pub async fn apply(self, records: Vec<(Key, Record)>) -> Result<MergeResult, WriteError> {
         self.apply_pushed(records, Vec::new(), Vec::new()).await
     }
 
@@ -209,9 +209,9 @@ impl SyncSessions<'_> {
         records: Vec<(Key, Record)>,
         touches: Vec<(Key, Header)>,
         replaced: Vec<Dot>,
-    ) -> Result<Applied, WriteError> {
+    ) -> Result<MergeResult, WriteError> {
         let headers = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
-        self.store.merge(records, headers, Via::Push { replaced }).await?.require_all()
+        self.store.merge(records, headers, MergeSource::Push { replaced }).await?.require_all()
     }
 
     /// The writes this node has seen. Records that it still stores may not be listed yet.
@@ -228,24 +228,24 @@ impl SyncSessions<'_> {
 
     /// Whether the node has ever served its cluster from this data directory.
     #[must_use]
-    pub fn is_filled(self) -> bool {
-        self.store.shared.sync.is_filled.load(Ordering::Relaxed)
+    pub fn is_bootstrapped(self) -> bool {
+        self.store.shared.sync.is_bootstrapped.load(Ordering::Relaxed)
     }
 
     /// Records on disk that the node has started serving.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn set_filled(self) -> Result<(), WriteError> {
-        if !self.is_filled() {
-            self.store.put_meta(meta::FILLED, meta::encode(&())).await?;
-            self.store.shared.sync.is_filled.store(true, Ordering::Relaxed);
+    pub async fn mark_bootstrapped(self) -> Result<(), WriteError> {
+        if !self.is_bootstrapped() {
+            self.store.put_meta(meta::BOOTSTRAPPED, meta::encode(&())).await?;
+            self.store.shared.sync.is_bootstrapped.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
 
     /// Whether the cluster is known to have data that this node may lack. Only meaningful before
-    /// [`Self::is_filled`].
+    /// [`Self::is_bootstrapped`].
     #[must_use]
     pub fn must_sync(self) -> bool {
         self.store.shared.sync.must_sync.load(Ordering::Relaxed)
@@ -262,7 +262,7 @@ impl SyncSessions<'_> {
     }
 
     /// This node's writes in `context`.
-    fn written(self, context: &CausalContext) -> CausalContext {
+    fn local_writes_in(self, context: &CausalContext) -> CausalContext {
         let actors = &self.store.shared.causal_state.lock().actors;
         // Every push is confirmed with a few runs, and must not cost more with each start.
         if context.len() < actors.len() {
@@ -298,7 +298,7 @@ impl Exchange {
     /// Whether this session has removed live values.
     #[must_use]
     pub fn has_discarded(&self) -> bool {
-        self.let_go > 0
+        self.discarded > 0
     }
 
     /// Merges the peer's records for some keys. They are durable when this returns.
@@ -309,7 +309,7 @@ impl Exchange {
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-    ) -> Result<Applied, ExchangeError> {
+    ) -> Result<MergeResult, ExchangeError> {
         let mut applied = self.merge(records, headers).await?;
         loop {
             let (records, headers) = std::mem::take(&mut applied.postponed);
@@ -324,10 +324,10 @@ impl Exchange {
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-    ) -> Result<Applied, ExchangeError> {
-        let via = Via::Session { seen: self.theirs(), limits: self.own.limits.clone() };
-        let applied = self.store.merge(records, headers, via).await?;
-        self.let_go += applied.let_go;
+    ) -> Result<MergeResult, ExchangeError> {
+        let source = MergeSource::Session { seen: self.theirs(), limits: self.own.limits.clone() };
+        let applied = self.store.merge(records, headers, source).await?;
+        self.discarded += applied.discarded;
         self.check()?;
         Ok(applied.require_all()?)
     }
@@ -349,9 +349,9 @@ impl Exchange {
                 return Ok(Err(error));
             }
             let news = news.without(&batch.context);
-            let taken = news.without(&own.limits.beyond());
+            let taken = news.without(&own.limits.excluded_dots());
             batch.pending.seen.unite(&taken);
-            batch.totals().raise(high_water);
+            batch.totals().raise_high_water(high_water);
             Ok(Ok(!taken.is_empty() && taken != news))
         });
         let is_partial = unite.await??;
@@ -373,8 +373,8 @@ fn after_gaps(context: &CausalContext, config: &VoterConfig) -> CausalContext {
 
 impl Drop for Exchange {
     fn drop(&mut self) {
-        if self.let_go > 0 {
-            tracing::info!(peer = %self.peer, count = self.let_go, "removed values that the peer had deleted");
+        if self.discarded > 0 {
+            tracing::info!(peer = %self.peer, count = self.discarded, "removed values that the peer had deleted");
         }
     }
 }
@@ -391,13 +391,13 @@ impl Store {
         &self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-        via: Via,
-    ) -> Result<Applied, WriteError> {
+        source: MergeSource,
+    ) -> Result<MergeResult, WriteError> {
         let reads = || {
             let keys = records.iter().map(|(key, _)| key);
             Prefetch::of_merge(keys.chain(headers.iter().map(|(key, _)| key)))
         };
         self.prefetch(reads).await;
-        self.run(Some("merge"), move |batch| merge(batch, records, headers, &via)).await
+        self.run(Some("merge"), move |batch| merge(batch, records, headers, &source)).await
     }
 }

@@ -97,7 +97,9 @@ impl Replica for SyncSessions<'_> {
 
     fn record(&self, key: &Key) -> Result<Option<Record>, StorageError> {
         let high_water = self.store.shared.causal_state.lock().stored.high_water;
-        let Some((stored, body)) = self.store.shared.whole(key)? else { return Ok(None) };
+        let Some((stored, body)) = self.store.shared.record_with_value(key)? else {
+            return Ok(None);
+        };
         Ok(Some(Record { header: sendable(stored, high_water)?, body }))
     }
 

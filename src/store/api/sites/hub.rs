@@ -8,12 +8,12 @@ use bytes::Bytes;
 
 use super::HubSide;
 use crate::api::write::prefetch::Prefetch;
-use crate::batch::context::{FLOOR_RUNS, cap, cap_for_claims};
+use crate::batch::context::{FLOOR_RUNS, claimed_runs_max, site_runs_max};
 use crate::clocks::ClockReading;
 use crate::engine::{Family, StorageError};
 use crate::format::{Stored, checked_key, meta, scan_while};
 use crate::shared::Shared;
-use crate::sites::on_hub::{check_site_clock, latest_from_site, take_offer};
+use crate::sites::on_hub::{check_site_clock, merge_offer, site_timestamp_max};
 use crate::state::quota::charge_for;
 use crate::state::{OverQuota, Usage};
 use crate::types::WriteError;
@@ -37,7 +37,7 @@ impl HubSide<'_> {
     ///
     /// # Errors
     /// Fails if the clocks disagree or the records had to be restamped, and on a storage error.
-    pub async fn release(
+    pub async fn finalize_timestamps(
         self,
         latest: Timestamp,
         site_clock: ClockReading,
@@ -51,7 +51,7 @@ impl HubSide<'_> {
             if latest > all {
                 return Err(StorageError::Unconfirmed.into());
             }
-            batch.totals().raise(all);
+            batch.totals().raise_high_water(all);
             batch.pending.stores_totals = true;
             Ok(())
         });
@@ -63,7 +63,7 @@ impl HubSide<'_> {
     ///
     /// # Errors
     /// Fails if the clocks disagree, on shutdown or on a storage error.
-    pub async fn take_from_site(
+    pub async fn merge_from_site(
         self,
         share: Arc<Share>,
         quota_bytes: u64,
@@ -80,8 +80,8 @@ impl HubSide<'_> {
                 return Err(WriteError::ShuttingDown);
             }
             check_site_clock(batch, site_clock)?;
-            let latest = latest_from_site(batch);
-            let take = |offer| Ok(take_offer(batch, &share, quota_bytes, latest, offer)?);
+            let latest = site_timestamp_max(batch);
+            let take = |offer| Ok(merge_offer(batch, &share, quota_bytes, latest, offer)?);
             offers.into_iter().map(take).collect()
         });
         job.await
@@ -99,9 +99,9 @@ impl HubSide<'_> {
             return Ok(());
         }
         let job = self.store.run(None, move |batch| {
-            let cap = cap_for_claims(&batch.shared.settings, &batch.context);
+            let cap = claimed_runs_max(&batch.shared.settings, &batch.context);
             for run in news.runs() {
-                if batch.fits(run, cap) {
+                if batch.has_room_for_run(run, cap) {
                     batch.pending.seen.extend([run]);
                 }
             }
@@ -115,14 +115,14 @@ impl HubSide<'_> {
     pub fn needs_floor(self, site: SiteNumber) -> bool {
         let context = self.store.sessions().context();
         context.runs_of(site).count()
-            >= FLOOR_RUNS.min(cap_for_claims(&self.store.shared.settings, &context))
+            >= FLOOR_RUNS.min(claimed_runs_max(&self.store.shared.settings, &context))
     }
 
     /// Whether a site has used an eighth of the runs that it may have.
     #[must_use]
     pub fn is_nearing_cap(self, site: SiteNumber) -> bool {
         let context = self.store.sessions().context();
-        8 * context.runs_of(site).count() >= cap(&self.store.shared.settings, &context)
+        8 * context.runs_of(site).count() >= site_runs_max(&self.store.shared.settings, &context)
     }
 
     /// Decides each key of `range` in which the site's `holdings` differ, until a frame is full.

@@ -1,4 +1,4 @@
-//! The handles for the exchange between a site and its hub. The merge rules are in [`crate::sites`].
+//! The handles for the exchange between a site and its hub. The rules are in [`crate::sites`].
 
 mod hub;
 pub(crate) mod outbox;

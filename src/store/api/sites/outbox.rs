@@ -103,7 +103,7 @@ impl SiteSide<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn rise_above(self, seen: CausalContext) -> Result<bool, WriteError> {
+    pub async fn advance_actor_past(self, seen: CausalContext) -> Result<bool, WriteError> {
         let Some(Run(_, latest)) = seen.runs().last() else { return Ok(true) };
         if SiteNumber::is_last_actor(latest.actor) {
             return Ok(false);

@@ -190,7 +190,7 @@ fn first_live(
 
 /// Returns the report at `place` and its size, if there is a valid one.
 fn read(store: &Store, place: &Key) -> Result<Option<(Superseded, usize)>, StorageError> {
-    let Some((_, value)) = store.shared.live(place)? else { return Ok(None) };
+    let Some((_, value)) = store.shared.live_with_value(place)? else { return Ok(None) };
     Ok(LostWrite::decode(&value).filter(|it| !it.key.is_internal()).map(|report| {
         let winner = report.winner.as_ref().map_or(0, |winner| winner.header.content.size());
         (report, value.len() + usize::try_from(winner.min(CURRENT_BYTES_MAX)).unwrap_or_default())

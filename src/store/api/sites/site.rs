@@ -7,7 +7,7 @@ use crate::api::write::prefetch::Prefetch;
 use crate::engine::{Family, StorageError};
 use crate::format::{Grant, meta};
 use crate::sites::on_hub::LEEWAY;
-use crate::sites::on_site::{FollowResult, announce_waiting, drop_record, follow};
+use crate::sites::on_site::{HubMergeResult, announce_scope_change, drop_record, merge_from_hub};
 use crate::types::{Causal, WriteError};
 use kvs_core::model::{Dot, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
@@ -31,7 +31,7 @@ impl SiteSide<'_> {
     }
 
     /// Waits until clients may no longer use all of `scope`.
-    pub async fn narrowed(self, scope: &SiteScope) {
+    pub async fn await_narrower_scope(self, scope: &SiteScope) {
         let mut served = self.store.shared.sites.served.subscribe();
         // This cannot fail, since the store has the sender.
         let _ = served.wait_for(|served| !served.includes(scope)).await;
@@ -89,7 +89,7 @@ impl SiteSide<'_> {
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
             if new != old {
-                announce_waiting(batch, &old.terms.scope, &new.terms.scope, &seen)?;
+                announce_scope_change(batch, &old.terms.scope, &new.terms.scope, &seen)?;
                 batch.overlay.put_meta(meta::GRANT, &new);
             }
             Ok(new.served)
@@ -128,7 +128,7 @@ impl SiteSide<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn give_up(self, writes: Vec<(Key, Dot)>) -> Result<bool, WriteError> {
+    pub async fn abandon_writes(self, writes: Vec<(Key, Dot)>) -> Result<bool, WriteError> {
         let mut rest = writes.into_iter();
         while rest.len() > 0 {
             if self.store.shared.require_space().is_err() {
@@ -160,7 +160,7 @@ impl SiteSide<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn lose_hub(self) -> Result<(), WriteError> {
+    pub async fn forget_hub_clock(self) -> Result<(), WriteError> {
         let job = self.store.run(None, |batch| {
             batch.pending.stamps.peer_clock = None;
             batch.is_confirmed = false;
@@ -194,7 +194,7 @@ impl SiteSide<'_> {
                 // If some are left, the next connection finishes the job.
                 if batch.restamp_skewed()? {
                     let latest = batch.totals().latest;
-                    batch.totals().raise(latest);
+                    batch.totals().raise_high_water(latest);
                 }
             }
             Ok(())
@@ -206,15 +206,15 @@ impl SiteSide<'_> {
     ///
     /// # Errors
     /// Fails if the clock has changed since the hub confirmed it, on shutdown or on a storage error.
-    pub async fn follow_hub(
+    pub async fn apply_differences(
         self,
         share: &Arc<Share>,
         differences: Vec<Difference>,
-    ) -> Result<FollowResult, WriteError> {
+    ) -> Result<HubMergeResult, WriteError> {
         let reads = || Prefetch::of_merge(differences.iter().map(|difference| &difference.key));
         self.store.prefetch(reads).await;
         let mut rest = differences.into_iter();
-        let mut followed = FollowResult::default();
+        let mut result = HubMergeResult::default();
         while rest.len() > 0 {
             let share = share.clone();
             let step = self.store.run(Some("merge"), move |batch| {
@@ -224,12 +224,12 @@ impl SiteSide<'_> {
                 while batch.overlay.bytes < BATCH_BYTES_MAX
                     && let Some(difference) = rest.next()
                 {
-                    follow(batch, &share, difference, &mut followed)?;
+                    merge_from_hub(batch, &share, difference, &mut result)?;
                 }
-                Ok((rest, followed))
+                Ok((rest, result))
             });
-            (rest, followed) = step.await?;
+            (rest, result) = step.await?;
         }
-        Ok(followed)
+        Ok(result)
     }
 }

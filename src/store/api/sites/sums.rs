@@ -31,13 +31,13 @@ impl SharedRanges<'_> {
     /// Fails on a storage error or damaged data.
     pub fn public_fingerprint(self, range: &KeyRange) -> Result<[u8; 16], StorageError> {
         let own = self.store.sessions().sum(&range.start, Some(&range.end))?;
-        let (_, public) = self.both_sums(range, own)?;
+        let (_, public) = self.own_and_public_sums(range, own)?;
         Ok(public.fingerprint().first_chunk().copied().unwrap_or_default())
     }
 
     /// Returns the own and the public sum of a range whose own sum was `known` a moment ago. Both
     /// describe the same records, even if some are written meanwhile.
-    fn both_sums(self, range: &KeyRange, known: Sum) -> Result<(Sum, Sum), StorageError> {
+    fn own_and_public_sums(self, range: &KeyRange, known: Sum) -> Result<(Sum, Sum), StorageError> {
         let sums = self.store.shared.sites.public_sums.get_or_init(PublicSums::new);
         let mut own = Sum::default();
         let mut public = Sum::default();
@@ -50,7 +50,7 @@ impl SharedRanges<'_> {
         let parts = if known.count > SCANNED_MAX { self.split(range)? } else { Vec::new() };
         if parts.len() > 1 {
             for (part, known) in parts {
-                let (own_part, public_part) = self.both_sums(&part, known)?;
+                let (own_part, public_part) = self.own_and_public_sums(&part, known)?;
                 own.add_sum(&own_part);
                 public.add_sum(&public_part);
             }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::SiteSide;
 use crate::clocks::site_time::TOLERANCE;
-use crate::clocks::trust::advanced;
+use crate::clocks::trust::extrapolate;
 use crate::clocks::{ClockReading, ClockState, SiteTime};
 use crate::types::WriteError;
 
@@ -16,7 +16,7 @@ impl SiteSide<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn take_time(
+    pub async fn sync_to_hub_clock(
         self,
         reading: ClockReading,
         uncertainty: Duration,
@@ -24,7 +24,7 @@ impl SiteSide<'_> {
         let clocks = &self.store.shared.clocks;
         let Some(old) = clocks.site_time() else { return Ok(()) };
         self.keep_hub_time();
-        let (now, earliest) = (clocks.clock.now(), advanced(reading, clocks.clock.instant()));
+        let (now, earliest) = (clocks.clock.now(), extrapolate(reading, clocks.clock.instant()));
         let right = now.clamp(earliest, earliest.plus(uncertainty));
         let error = old.error.measured(clocks.rules, clocks.clock.machine_time(), right);
         let is_known = old == SiteTime::by_hub(old.started_at, error);
@@ -32,7 +32,7 @@ impl SiteSide<'_> {
             return Ok(());
         }
         let time = SiteTime::by_hub(right.minus(clocks.uptime()), error);
-        while !self.store.run(None, move |batch| Ok(batch.correct(time)?)).await? {}
+        while !self.store.run(None, move |batch| Ok(batch.correct_time(time)?)).await? {}
         if !clocks.rules.are_close(right, now) {
             let seconds = right.distance(now).as_secs();
             tracing::warn!("this site's clock was off by {seconds} s; using the hub's time");
@@ -49,7 +49,7 @@ impl SiteSide<'_> {
         }
     }
 
-    /// Whether the machine's clock has been set since [`Self::take_time`] compared it with a hub's.
+    /// Whether the machine's clock has been set since the last [`Self::sync_to_hub_clock`].
     #[must_use]
     pub fn has_machine_stepped(self) -> bool {
         let clocks @ ClockState { rules, clock, .. } = &self.store.shared.clocks;
@@ -62,8 +62,8 @@ impl SiteSide<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn take_machine_time(self) -> Result<(), WriteError> {
-        while !self.store.run(None, |batch| Ok(batch.follow_machine()?)).await? {}
+    pub async fn sync_to_machine_clock(self) -> Result<(), WriteError> {
+        while !self.store.run(None, |batch| Ok(batch.sync_to_machine_clock()?)).await? {}
         Ok(())
     }
 }

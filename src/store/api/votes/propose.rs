@@ -14,7 +14,7 @@ use crate::votes::{
     Acceptor, Answer, NewRecords, RegisterAttempt, RegisterState, Selection, StrongBatch, Task,
     Verdict,
 };
-use crate::write::merge::Via;
+use crate::write::merge::MergeSource;
 use kvs_core::model::{Key, Record, Timestamp};
 use kvs_core::proto::quorum::{Ballot, Base, Head, Proposal, Register, Vote, VoterConfig};
 
@@ -194,7 +194,7 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error.
-    pub async fn take_published(self, records: Vec<(Key, Record)>) -> Result<(), WriteError> {
+    pub async fn merge_published(self, records: Vec<(Key, Record)>) -> Result<(), WriteError> {
         let context = self.store.sessions().context();
         let is_news = |(_, record): &(Key, Record)| !context.contains(record.header.dot);
         let is_valid = |(key, record): &(Key, Record)| {
@@ -207,8 +207,8 @@ impl Votes<'_> {
         if records.is_empty() {
             return Ok(());
         }
-        let via = Via::Push { replaced: Vec::new() };
-        self.store.run(Some("merge"), move |batch| merge_chosen(batch, records, &via)).await
+        let source = MergeSource::Push { replaced: Vec::new() };
+        self.store.run(Some("merge"), move |batch| merge_chosen(batch, records, &source)).await
     }
 
     /// Adds the writes of an answered `task` to the audit log. That includes a replayed answer,

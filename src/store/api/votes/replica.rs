@@ -82,7 +82,7 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub async fn survey_replica(self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
+    pub async fn summarize_replica(self) -> Result<(BTreeSet<Register>, Timestamp), StorageError> {
         let job = self.store.blocking(|store| {
             let mut latest = store.clocks().high_water();
             visit_strong(&*store.shared.engine, |_, header| {

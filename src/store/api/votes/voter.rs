@@ -75,7 +75,7 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn count_start(self) -> Result<u64, WriteError> {
+    pub async fn next_incarnation(self) -> Result<u64, WriteError> {
         let job = self.store.run(None, |batch| {
             // The clock helps if the disk has been set back.
             let start = batch.overlay.meta::<u64>(START)?.unwrap_or_default().saturating_add(1);
@@ -95,7 +95,7 @@ impl Votes<'_> {
             let mut looked_up = Vec::new();
             let mut bytes = 0;
             for request in requests {
-                let reply = store.votes().look_up(&request);
+                let reply = store.votes().answer_from_memory(&request);
                 bytes += reply.as_ref().map_or(0, VoterReply::size);
                 looked_up.push((request, reply));
                 if bytes >= REPLIES_BYTES_MAX {
@@ -167,7 +167,7 @@ impl Votes<'_> {
     /// ballots. A register is only swept by an attempt, so this includes idle ones that have
     /// something to drop.
     #[must_use]
-    pub fn unsettled(self) -> BTreeMap<Register, Option<Ballot>> {
+    pub fn registers_needing_round(self) -> BTreeMap<Register, Option<Ballot>> {
         let context = self.store.sessions().context();
         let past = self.store.clocks().gc_horizon().minus(IDLE_AFTER);
         let votes = self.state().committed.lock();
@@ -193,13 +193,13 @@ impl Votes<'_> {
     }
 
     /// Makes this node unfit for everything, because its cluster has another quorum.
-    pub fn note_foreign(self, advice: String) {
+    pub fn note_foreign_quorum(self, advice: String) {
         self.state().foreign.get_or_init(|| advice);
     }
 
-    /// What [`Self::note_foreign`] was given.
+    /// What [`Self::note_foreign_quorum`] was given.
     #[must_use]
-    pub fn foreign(self) -> Option<String> {
+    pub fn foreign_quorum(self) -> Option<String> {
         self.state().foreign.get().cloned()
     }
 
@@ -233,7 +233,7 @@ impl Votes<'_> {
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn take_page(self, config: ConfigId, page: StatePage) -> Result<(), WriteError> {
+    pub async fn adopt_page(self, config: ConfigId, page: StatePage) -> Result<(), WriteError> {
         let job = self.store.run(None, move |batch| {
             if Acceptor::of(batch).may_fetch(config) {
                 for (register, state) in &page.proposals {
@@ -266,7 +266,7 @@ impl Votes<'_> {
     }
 
     /// Answers a request that needs no commit, and so does not have to wait for the writer.
-    fn look_up(self, request: &VoterRequest) -> Option<VoterReply> {
+    fn answer_from_memory(self, request: &VoterRequest) -> Option<VoterReply> {
         let me = self.store.shared.identity.node;
         match &request.kind {
             RequestKind::Read(register) => {

@@ -198,7 +198,7 @@ impl Store {
             let mut budget = InspectionLimit::new(store.shared.settings.compared_bytes_max, None);
             budget.patch_bytes = PATCH_WORK_BYTES;
             let compare = |(key, condition): &(Key, Condition)| {
-                let live = store.shared.live(key)?;
+                let live = store.shared.live_with_value(key)?;
                 let live = live.map(|(stored, body)| Stored { body: Body::Inline(body), ..stored });
                 // A patch that is too much work must not wait, but be executed and rejected.
                 let holds =
@@ -236,7 +236,7 @@ impl Store {
         let patch = change.patch.clone();
         let mut allowance = Allowance { work_bytes: *work_bytes, ..change.allowance() };
         let work = self.blocking(move |store| {
-            let live = store.shared.live(&key)?;
+            let live = store.shared.live_with_value(&key)?;
             let old = live.as_ref().map(|(stored, body)| (&stored.header.content, &**body));
             let result = decide::patched(&patch, old, &mut allowance);
             Ok::<_, StorageError>((live.map(|(stored, _)| stored.header.hash()), result, allowance))

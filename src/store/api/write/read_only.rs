@@ -42,24 +42,28 @@ impl Store {
         let _permit = queue.acquire().await;
         let asked = txn.clone();
         let snapshot = self.run(None, move |batch| snapshot(batch, &asked)).await?;
-        self.blocking(move |store| store.run_on(&txn, &snapshot)).await
+        self.blocking(move |store| store.txn_on_snapshot(&txn, &snapshot)).await
     }
 
     /// Runs a read-only transaction on the `values` that its keys had at one moment.
     ///
     /// # Errors
     /// Fails if it compares or returns too much.
-    pub async fn txn_on(&self, txn: Txn, values: Vec<(Key, Entry)>) -> Result<TxnDone, WriteError> {
+    pub async fn txn_on_values(
+        &self,
+        txn: Txn,
+        values: Vec<(Key, Entry)>,
+    ) -> Result<TxnDone, WriteError> {
         let stored = |it: Entry| Stored::new(it.header, Body::Inline(it.body.unwrap_or_default()));
         let snapshot = values.into_iter().map(|(key, it)| (key, stored(it).into())).collect();
         if !txn.compares_values() {
-            return self.run_on(&txn, &snapshot);
+            return self.txn_on_snapshot(&txn, &snapshot);
         }
         let _permit = self.shared.read_only_comparisons.acquire().await;
-        self.blocking(move |store| store.run_on(&txn, &snapshot)).await
+        self.blocking(move |store| store.txn_on_snapshot(&txn, &snapshot)).await
     }
 
-    fn run_on(&self, txn: &Txn, snapshot: &Snapshot) -> Result<TxnDone, WriteError> {
+    fn txn_on_snapshot(&self, txn: &Txn, snapshot: &Snapshot) -> Result<TxnDone, WriteError> {
         let budget = &mut InspectionLimit::new(self.shared.settings.compared_bytes_max, None);
         let mut failed = Vec::new();
         for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {

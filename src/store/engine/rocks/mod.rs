@@ -292,7 +292,7 @@ impl Rocks {
         scratch: &Path,
         settings: RocksSettings,
     ) -> Result<Box<dyn Engine>, StorageError> {
-        Ok(Box::new(Salvaged::gather(
+        Ok(Box::new(Salvaged::recover(
             &Self::existing(dir, settings)?,
             scratch.to_owned(),
             &|_| true,
@@ -339,7 +339,7 @@ impl Rocks {
     }
 
     /// Remembers it if `result` reveals damage.
-    fn noting<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
+    fn note_damage<T>(&self, result: Result<T, StorageError>) -> Result<T, StorageError> {
         if let Err(error @ StorageError::Corrupt(_)) = &result {
             *self.damage.lock() = Some(error.clone());
         }
@@ -491,7 +491,7 @@ impl Engine for Rocks {
         if let Some(began) = began {
             self.latency.record(self.clock.instant() - began);
         }
-        self.noting(found)
+        self.note_damage(found)
     }
 
     fn has_slow_reads(&self) -> bool {
@@ -505,7 +505,7 @@ impl Engine for Rocks {
         to: Option<&[u8]>,
         visit: &mut ScanVisitor<'_>,
     ) -> Result<(), StorageError> {
-        self.noting(self.database()?.scan(family, from, to, read_options(), visit))
+        self.note_damage(self.database()?.scan(family, from, to, read_options(), visit))
     }
 
     fn scan_with_values(
@@ -525,10 +525,10 @@ impl Engine for Rocks {
             options
         };
         let of_values = options();
-        let values = |at: &[u8]| self.noting(database.get(Family::Values, at, &of_values));
+        let values = |at: &[u8]| self.note_damage(database.get(Family::Values, at, &of_values));
         let mut step = ScanStep::Seek(from.to_vec());
         while let ScanStep::Seek(from) = std::mem::replace(&mut step, ScanStep::Stop) {
-            self.noting(database.scan(
+            self.note_damage(database.scan(
                 Family::Records,
                 &from,
                 to,
@@ -563,7 +563,7 @@ impl Engine for Rocks {
         let database = self.database()?;
         let sync = self.settings.sync || changes.must_sync;
         let mut tail = self.tail.lock();
-        self.noting(database.commit(changes, sync))?;
+        self.note_damage(database.commit(changes, sync))?;
         self.check_log(&mut tail, !changes.writes.is_empty())?;
         let last =
             changes.writes.last().filter(|(family, key, _)| (*family, &**key) == LAST_COMMIT);
@@ -622,7 +622,7 @@ impl Engine for Rocks {
     }
 
     fn salvaged(&self, wanted: &KeyFilter<'_>) -> Result<Option<Box<dyn Engine>>, StorageError> {
-        Ok(Some(Box::new(Salvaged::gather(self, self.place.beside(".scratch"), wanted)?)))
+        Ok(Some(Box::new(Salvaged::recover(self, self.place.beside(".scratch"), wanted)?)))
     }
 
     fn checkpoint(&self) -> Result<Checkpoint, StorageError> {

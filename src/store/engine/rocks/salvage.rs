@@ -58,7 +58,7 @@ impl Drop for Scratch {
 impl Salvaged {
     /// Works in the directory `scratch`, which may be on another disk. Only the `wanted`
     /// blobs can be read later.
-    pub(super) fn gather(
+    pub(super) fn recover(
         rocks: &Rocks,
         scratch: PathBuf,
         wanted: &KeyFilter<'_>,

@@ -30,7 +30,7 @@ impl Tail {
     /// Whether the log in `dir` has lost something, or has not grown although it `must_grow`.
     pub(super) fn is_lost(&mut self, dir: &Path, must_grow: bool) -> io::Result<bool> {
         let length = self.length;
-        let is_intact = self.follow(dir)?;
+        let is_intact = self.advance_to_end(dir)?;
         if self.length > length {
             return Ok(false);
         }
@@ -42,7 +42,7 @@ impl Tail {
                     let _ = free_gradually(&self.path(dir));
                 }
                 *self = Self { number, ..Self::default() };
-                self.follow(dir).map(|_| false)
+                self.advance_to_end(dir).map(|_| false)
             }
             _ => Ok(must_grow || (length > 0 && !is_intact)),
         }
@@ -53,7 +53,7 @@ impl Tail {
     }
 
     /// Moves on to the log's present end. Returns `false` if the previous one is gone.
-    fn follow(&mut self, dir: &Path) -> io::Result<bool> {
+    fn advance_to_end(&mut self, dir: &Path) -> io::Result<bool> {
         let file = match File::open(self.path(dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             opened => opened?,

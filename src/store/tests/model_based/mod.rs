@@ -22,7 +22,9 @@ use crate::engine::{Engine, Family};
 use crate::feed::{FeedEntry, FeedPosition, FeedReader};
 use crate::verify::tests::verified;
 use crate::write::sweep::Swept;
-use crate::{Applied, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout};
+use crate::{
+    MergeResult, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout,
+};
 use kvs_core::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_runtime::clock::{Clock, Fixed};
@@ -151,7 +153,7 @@ enum Asked {
 #[derive(Debug, PartialEq)]
 enum Reply {
     Answer(Answer),
-    Applied(Applied),
+    MergeResult(MergeResult),
 }
 
 impl Asked {
@@ -159,7 +161,7 @@ impl Asked {
         match self {
             Self::Request(request) => ask(store, request).await.map(Reply::Answer),
             Self::Apply(records) => {
-                store.sessions().apply(records.clone()).await.map(Reply::Applied).map_err(text)
+                store.sessions().apply(records.clone()).await.map(Reply::MergeResult).map_err(text)
             }
         }
     }
@@ -415,7 +417,7 @@ impl Machine {
         same("rocks vs. memory response", rocks, memory)?;
         match (asked, memory) {
             (Asked::Request(request), Reply::Answer(answer)) => self.judge_request(request, answer),
-            (Asked::Apply(records), Reply::Applied(applied)) => {
+            (Asked::Apply(records), Reply::MergeResult(applied)) => {
                 let lost = self.model.lost.len();
                 let expected = self.model.apply(records);
                 if self.model.lost.len() > lost {
@@ -424,8 +426,8 @@ impl Machine {
                 same("merge results", applied, &expected)?;
                 self.met.note(&self.model, records);
                 self.count(match expected {
-                    Applied { replaced: 1.., .. } => "merged",
-                    Applied { absent, .. } if !absent.is_empty() => "stayed away",
+                    MergeResult { replaced: 1.., .. } => "merged",
+                    MergeResult { absent, .. } if !absent.is_empty() => "stayed away",
                     _ => "kept",
                 });
                 Ok(())

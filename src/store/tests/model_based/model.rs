@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use crate::feed::Cause;
 use crate::{
-    Applied, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, Operation,
+    CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult, Operation,
     OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write,
 };
 use kvs_core::model::ancestry::Causality;
@@ -618,8 +618,8 @@ impl Model {
     // --- peers and sweeps ------------------------------------------------------------------------
 
     /// Merges records from a peer one at a time.
-    pub(super) fn apply(&mut self, records: &[(Key, Record)]) -> Applied {
-        let mut applied = Applied::default();
+    pub(super) fn apply(&mut self, records: &[(Key, Record)]) -> MergeResult {
+        let mut applied = MergeResult::default();
         for (key, record) in records {
             self.share(record.header.version.timestamp);
             let held = self.records.get(key).map(|held| &held.record.header);
