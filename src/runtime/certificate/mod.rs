@@ -128,9 +128,14 @@ pub fn cross_sign(
     let signed = params.signed_by(new.issuer.key(), &old.issuer).map_err(failed)?;
     let earlier = certificates(earlier).unwrap_or_default().into_iter().map(|pem| pem.contents);
     let chain = [signed.der().to_vec(), old.der].into_iter().chain(earlier);
+    Ok(chain.take(2 * FORMER_CAS_MAX).map(|der| encode_pem("CERTIFICATE", der)).collect())
+}
+
+/// Encodes one PEM block (RFC 7468).
+#[must_use]
+pub fn encode_pem(label: &str, der: Vec<u8>) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    let blocks = chain.take(2 * FORMER_CAS_MAX).map(|der| pem::Pem::new("CERTIFICATE", der));
-    Ok(blocks.map(|block| pem::encode_config(&block, config)).collect())
+    pem::encode_config(&pem::Pem::new(label, der), config)
 }
 
 /// Copies a subject with its encoding, because verifiers compare the bytes.

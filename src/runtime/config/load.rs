@@ -2,6 +2,9 @@
 //!
 //! A bad value is recorded and skipped, so a single run reports every problem. Values are parsed
 //! according to the key's type rather than their appearance: a node named `12e3` keeps that name.
+//!
+//! The `config` crate could only replace the merging, which is the short part. It stops at the first
+//! mistake, and has neither the suggestions nor the error messages that make up most of this file.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -265,6 +268,9 @@ fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
 }
 
 /// Parses a whole number with an optional binary or decimal unit.
+///
+/// `64M` is an error, because Docker and systemd mean MiB by it, and Kubernetes MB. The `bytesize`
+/// crate would silently choose MB.
 pub fn parse_size(text: &str) -> Option<i64> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
     let factor = match unit.to_ascii_lowercase().as_str() {

@@ -240,6 +240,9 @@ impl Write for &LogQueue {
 }
 
 /// Lines waiting to be written. The lock is never held during I/O.
+///
+/// tracing-appender's queue is bounded in lines instead of bytes, and does not count the lines that
+/// it fails to write. A closed stderr would then lose logs without showing in the metrics.
 struct LogQueue {
     state: Mutex<QueueState>,
     /// Signalled when a line is added.

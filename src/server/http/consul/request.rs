@@ -106,6 +106,8 @@ impl ConsulRequest {
 }
 
 /// Parses a duration in Go's syntax, such as `1m30s` or `1.5s`. It must not be negative.
+///
+/// jiff rejects more than nine decimals, which clients send when they format a float.
 pub(super) fn go_duration(text: &str) -> Option<Duration> {
     let is_digit = |c: char| c.is_ascii_digit() || c == '.';
     let mut rest = text.strip_prefix('+').unwrap_or(text);

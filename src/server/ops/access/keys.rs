@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
-use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
+use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use ring::rand::SystemRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair as _, Signature};
 use tokio::sync::watch;
@@ -16,7 +16,7 @@ use x509_parser::pem::Pem;
 
 use super::token::{self, Claims, TokenError};
 use kvs_runtime::blocking;
-use kvs_runtime::certificate::CertificateError;
+use kvs_runtime::certificate::{CertificateError, encode_pem};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The DER prefix of an Ed25519 `SubjectPublicKeyInfo` (RFC 8410, section 4).
@@ -170,9 +170,9 @@ impl SigningKey {
         let seed: [u8; SEED_BYTES] = ring::rand::generate(&SystemRandom::new())?.expose();
         let pair =
             Ed25519KeyPair::from_seed_unchecked(&seed).map_err(|_| ring::error::Unspecified)?;
-        let private = pem_text("PRIVATE KEY", &[PKCS8.as_slice(), &seed].concat());
+        let private = encode_pem("PRIVATE KEY", [PKCS8.as_slice(), &seed].concat());
         let public =
-            pem_text("PUBLIC KEY", &[SPKI.as_slice(), pair.public_key().as_ref()].concat());
+            encode_pem("PUBLIC KEY", [SPKI.as_slice(), pair.public_key().as_ref()].concat());
         Ok((private, public))
     }
 
@@ -194,13 +194,6 @@ impl SigningKey {
     pub(super) fn sign(&self, message: &[u8]) -> Signature {
         self.pair.sign(message)
     }
-}
-
-/// Encodes `der` as PEM (RFC 7468). It must fit on one line.
-fn pem_text(label: &str, der: &[u8]) -> String {
-    let line = BASE64_STANDARD.encode(der);
-    assert!(line.len() <= 64, "the key must fit on one PEM line");
-    format!("-----BEGIN {label}-----\n{line}\n-----END {label}-----\n")
 }
 
 /// Decodes the first PEM block with this label.
