@@ -228,12 +228,12 @@ fn configure(
         }
         sets.push(("clustering_enabled".to_owned(), "false".to_owned()));
     }
-    let mut examined = Config::examine(file, env, &sets)?;
-    let warnings = std::mem::take(&mut examined.warnings);
-    if is_site && examined.is_default("storage.cache_bytes") {
-        examined.config.storage.cache_bytes = SITE_CACHE_BYTES;
+    let mut loaded = Config::load_unchecked(file, env, &sets)?;
+    let warnings = std::mem::take(&mut loaded.warnings);
+    if is_site && loaded.is_default("storage.cache_bytes") {
+        loaded.config.storage.cache_bytes = SITE_CACHE_BYTES;
     }
-    let mut config = examined.valid()?;
+    let mut config = loaded.into_valid()?;
     if let Some(dir) = temporary {
         config.node.data_dir = dir.path().into();
     }

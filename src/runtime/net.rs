@@ -104,7 +104,7 @@ pub fn can_reach(own: IpAddr, to: SocketAddr) -> bool {
     let attempt = || {
         let socket = new_socket(own, Type::DGRAM)?;
         socket.bind(&own.into())?;
-        socket.connect(&as_seen_by(own, to).into())
+        socket.connect(&to_family_of(own, to).into())
     };
     attempt().is_ok()
 }
@@ -120,14 +120,14 @@ pub fn bind_outgoing() -> io::Result<UdpSocket> {
 
 /// Converts `to` to the form that a socket bound to `own` expects.
 #[must_use]
-pub fn as_seen_by(own: SocketAddr, to: SocketAddr) -> SocketAddr {
+pub fn to_family_of(own: SocketAddr, to: SocketAddr) -> SocketAddr {
     match to {
         SocketAddr::V4(to) if own.is_ipv6() => (to.ip().to_ipv6_mapped(), to.port()).into(),
         _ => to,
     }
 }
 
-/// The inverse of [`as_seen_by`].
+/// The inverse of [`to_family_of`].
 #[must_use]
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {

@@ -169,8 +169,8 @@ impl Inventory {
                 faults.push(format!("{place}:{number}: {problem}"));
             }
         }
-        let examined = Config::examine(None, &BTreeMap::new(), &reader.settings)?;
-        let invalid = examined.faults.iter();
+        let loaded = Config::load_unchecked(None, &BTreeMap::new(), &reader.settings)?;
+        let invalid = loaded.faults.iter();
         faults.extend(invalid.map(|fault| fault.to_string().replace("--set", &place)));
         let mut inventory = reader.inventory;
         if faults.is_empty() && inventory.nodes.is_empty() {
@@ -181,7 +181,7 @@ impl Inventory {
             faults.push(format!("{place}: every node could pose as {name}; rename the balancer"));
         }
         inventory.keys = file.with_file_name("").join(&inventory.keys);
-        inventory.token_lifetime_max = examined.config.auth.token_lifetime_max;
+        inventory.token_lifetime_max = loaded.config.auth.token_lifetime_max;
         if faults.is_empty() { Ok(inventory) } else { Err(CliError::Faults(faults)) }
     }
 

@@ -11,9 +11,9 @@ use crate::note;
 use crate::output::{Output, printable};
 use crate::serve::{environment, pair};
 use kvs_cluster::peer;
-use kvs_runtime::certificate::files::open_to_others;
+use kvs_runtime::certificate::files::world_accessible_mode;
 use kvs_runtime::clock::Clock;
-use kvs_runtime::config::{Config, ConfigError, DEFAULT_TOML, Examined, KeyInForce};
+use kvs_runtime::config::{Config, ConfigError, DEFAULT_TOML, EffectiveSetting, LoadedConfig};
 use kvs_server::http;
 use kvs_server::node;
 use kvs_server::ops::PublicKeys;
@@ -56,8 +56,8 @@ pub(crate) fn config(command: &ConfigCommand, out: &mut Output<'_>) -> Result {
 }
 
 fn check(file: &Path, sets: &[(String, String)], out: &mut Output<'_>) -> Result {
-    let examined = Config::examine(Some(file), &environment(), sets)?;
-    let (faults, warnings) = findings(&examined, &Clock::system());
+    let loaded = Config::load_unchecked(Some(file), &environment(), sets)?;
+    let (faults, warnings) = findings(&loaded, &Clock::system());
     warn(&warnings);
     if !faults.is_empty() {
         return Err(CliError::Faults(faults));
@@ -74,10 +74,10 @@ fn warn(warnings: &[String]) {
 }
 
 /// Returns the errors and warnings for the settings and the files they refer to.
-fn findings(examined: &Examined, clock: &Clock) -> (Vec<String>, Vec<String>) {
-    let config = &examined.config;
-    let mut faults: Vec<_> = examined.faults.iter().map(ToString::to_string).collect();
-    let mut warnings = examined.warnings.clone();
+fn findings(loaded: &LoadedConfig, clock: &Clock) -> (Vec<String>, Vec<String>) {
+    let config = &loaded.config;
+    let mut faults: Vec<_> = loaded.faults.iter().map(ToString::to_string).collect();
+    let mut warnings = loaded.warnings.clone();
     let bad_name = faults.iter().any(|fault| fault.starts_with("node.name"));
     if let Err(problem) = check_data_dir(&config.node.data_dir) {
         faults.push(format!("node.data_dir {}: {problem}", config.node.data_dir.display()));
@@ -130,43 +130,43 @@ fn check_data_dir(dir: &Path) -> Result<(), String> {
 }
 
 fn readable_by_others(file: &Path) -> Option<String> {
-    open_to_others(file)?;
+    world_accessible_mode(file)?;
     let shown = file.display();
     Some(format!("{shown}: other users can read the cluster secret; run `chmod 600 {shown}`"))
 }
 
 fn show(file: Option<&Path>, sets: &[(String, String)], out: &mut Output<'_>) -> Result {
-    let examined = Config::examine(file, &environment(), sets)?;
-    warn(&examined.warnings);
+    let loaded = Config::load_unchecked(file, &environment(), sets)?;
+    warn(&loaded.warnings);
     if out.is_json() {
-        let keys = examined.keys.iter().map(|key| (key.key.clone(), key_json(key)));
+        let keys = loaded.keys.iter().map(|key| (key.key.clone(), key_json(key)));
         out.line(&Value::Object(keys.collect()).to_string())?;
     } else {
-        show_lines(&examined.keys).iter().try_for_each(|line| out.line(&printable(line)))?;
+        show_lines(&loaded.keys).iter().try_for_each(|line| out.line(&printable(line)))?;
     }
     // Out-of-range values can still be displayed, so they are only warnings here.
     let (ranges, faults): (Vec<_>, Vec<_>) =
-        examined.faults.iter().partition(|fault| matches!(fault, ConfigError::Range { .. }));
+        loaded.faults.iter().partition(|fault| matches!(fault, ConfigError::Range { .. }));
     warn(&ranges.iter().map(ToString::to_string).collect::<Vec<_>>());
     let faults: Vec<_> = faults.iter().map(ToString::to_string).collect();
     if faults.is_empty() { Ok(()) } else { Err(CliError::Faults(faults)) }
 }
 
-fn source(key: &KeyInForce) -> &str {
-    match (&key.place, &key.value) {
-        (Some(place), _) => place,
+fn source(key: &EffectiveSetting) -> &str {
+    match (&key.source, &key.value) {
+        (Some(source), _) => source,
         (None, Some(_)) => "default",
         (None, None) => "not set",
     }
 }
 
-fn key_json(key: &KeyInForce) -> Value {
+fn key_json(key: &EffectiveSetting) -> Value {
     let value = key.value.as_ref().and_then(|value| serde_json::to_value(value).ok());
     json!({"value": value, "from": source(key)})
 }
 
 /// Formats the settings as valid TOML, with the source of each in a comment.
-fn show_lines(keys: &[KeyInForce]) -> Vec<String> {
+fn show_lines(keys: &[EffectiveSetting]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut current = "";
     let places = keys.iter().map(|key| key.key.rsplit_once('.').unwrap_or(("", &key.key)));

@@ -105,7 +105,7 @@ impl Udp {
     }
 
     fn send(&self, to: SocketAddr, from: Option<IpAddr>, contents: &[u8]) -> io::Result<()> {
-        let destination = net::as_seen_by(self.address, to);
+        let destination = net::to_family_of(self.address, to);
         let datagram =
             Transmit { destination, ecn: None, contents, segment_size: None, src_ip: from };
         self.state.try_send((&self.socket).into(), &datagram)

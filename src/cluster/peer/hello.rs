@@ -22,7 +22,7 @@ pub(super) fn read(hello: &[u8], own: &Member, certified: &[String]) -> Result<M
     let member = decode_member(hello)
         .map_err(|e| Rejection::new(Reason::Malformed, format!("invalid hello: {e}")))?;
     let name = &member.name;
-    if !certificate::carries(certified, name) {
+    if !certificate::contains_name(certified, name) {
         let detail = format!(
             "the peer claims to be {name:?}, but its certificate is for {certified:?}; correct \
              its node.name, or issue a new certificate (`kvs cert node {}`)",

@@ -22,7 +22,7 @@ use super::limits::SITE_HANDSHAKES_MAX;
 use kvs_core::model::Timestamp;
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 use kvs_runtime::certificate::files::{CertifiedFiles, provider, read_certificates, unusable};
-use kvs_runtime::certificate::renewal::{ListenerFiles, Loaded, Renewal};
+use kvs_runtime::certificate::renewal::{CertificateReloader, ListenerFiles, Loaded};
 use kvs_runtime::certificate::{self, CertificateError, FileFindings};
 use kvs_runtime::clock::{Clock, unix_time};
 use kvs_runtime::config;
@@ -73,19 +73,19 @@ pub(super) fn open(
     settings: &config::PeerConfig,
     name: &str,
     clock: &Clock,
-) -> Result<(Tls, Renewal<Tls>), CertificateError> {
+) -> Result<(Tls, CertificateReloader<Tls>), CertificateError> {
     let files = Files::new(settings, name)?;
     let watched = ListenerFiles {
         door: "peer",
         cert: files.own.cert.to_owned(),
         others: vec![files.own.key.to_owned(), files.ca.to_owned()],
-        harm: "peers will reject this node, but it keeps serving local data",
+        consequence: "peers will reject this node, but it keeps serving local data",
         name: name.to_owned(),
     };
     let settings = settings.clone();
     let name = name.to_owned();
     let time = clock.clone();
-    Renewal::open(watched, clock, move || load(&settings, &name, &time))
+    CertificateReloader::open(watched, clock, move || load(&settings, &name, &time))
 }
 
 fn load(
@@ -97,9 +97,9 @@ fn load(
     let material = files.read()?;
     let validity = files.check(&material, clock)?;
     let authorities = material.authorities.iter().map(|der| certificate::subject(der)).collect();
-    let authority_end = certificate::authority_end(&material.chain, &material.authorities);
+    let ca_expiry = certificate::ca_expiry(&material.chain, &material.authorities);
     let tls = configure(material, clock).map_err(|e| CertificateError(e.to_string()))?;
-    Ok(Loaded { tls, validity, authorities, authority_end })
+    Ok(Loaded { tls, validity, authorities, ca_expiry })
 }
 
 struct Files<'a> {
@@ -156,11 +156,11 @@ impl<'a> Files<'a> {
             unreachable!("a chain has at least one certificate")
         };
         let (from, until) = self.own.validity(own)?;
-        self.own.certified(&material.chain, &material.key)?;
+        self.own.certified_key(&material.chain, &material.key)?;
         // Verify at a time within the validity period to catch every other problem.
         let then = clock.now().clamp(from, until.max(from));
         self.verify(material, own, then).map_err(|e| self.explain(e, &until.rfc3339()))?;
-        if !certificate::carries(&certificate::dns_names(own), self.own.name) {
+        if !certificate::contains_name(&certificate::dns_names(own), self.own.name) {
             return Err(self.unnamed());
         }
         Ok((from, until))
@@ -193,7 +193,7 @@ impl<'a> Files<'a> {
     }
 
     fn explain(&self, error: Error, valid_until: &str) -> CertificateError {
-        let make_node = self.own.make_node();
+        let make_node = self.own.creation_advice();
         let verdict = match error {
             Error::InvalidCertificate(verdict) => verdict,
             other => {
@@ -348,22 +348,22 @@ pub fn check_files(settings: &config::PeerConfig, name: &str, clock: &Clock) -> 
         }
     }
     let ca_end = chain.as_ref().zip(authorities.as_ref());
-    let ca_end = ca_end.and_then(|(chain, all)| certificate::authority_end(chain, all));
+    let ca_end = ca_end.and_then(|(chain, all)| certificate::ca_expiry(chain, all));
     if let Some(end) = ca_end {
-        found.check_ca_end(files.ca, end, clock);
+        found.check_ca_expiry(files.ca, end, clock);
     }
     if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
-        if !certificate::carries(&certificate::dns_names(own), name) {
+        if !certificate::contains_name(&certificate::dns_names(own), name) {
             found.take(Err::<(), _>(files.unnamed()));
         }
         // A renewal would extend nothing.
         if ca_end != certificate::validity(own).ok().map(|(_, end)| end) {
-            found.check_end(files.own.cert, own, &files.own.make_node(), clock);
+            found.check_expiry(files.own.cert, own, &files.own.creation_advice(), clock);
         }
     }
     if let (Some(authorities), Some(chain), Some(key)) = (authorities, chain, key) {
         let material = Material { authorities, chain, key };
-        found.take(files.own.certified(&material.chain, &material.key));
+        found.take(files.own.certified_key(&material.chain, &material.key));
         if let Some(own) = material.chain.first() {
             let end = certificate::validity(own).map(|(_, end)| end.rfc3339()).unwrap_or_default();
             let verified = files.verify(&material, own, clock.now());

@@ -40,7 +40,7 @@ impl CertifiedFiles<'_> {
     /// # Errors
     /// See [`read_certificates`].
     pub fn chain(&self) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
-        read_certificates(self.cert, &self.make_node())
+        read_certificates(self.cert, &self.creation_advice())
     }
 
     /// Reads the private key.
@@ -48,7 +48,7 @@ impl CertifiedFiles<'_> {
     /// # Errors
     /// Fails if the file cannot be read or has no key.
     pub fn private_key(&self) -> Result<PrivateKeyDer<'static>, CertificateError> {
-        let make_node = self.make_node();
+        let make_node = self.creation_advice();
         let bytes = read_file(self.key, &make_node)?;
         PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| {
             let instead = instead_of_key(&bytes);
@@ -60,13 +60,13 @@ impl CertifiedFiles<'_> {
     ///
     /// # Errors
     /// Fails if the key is unusable or belongs to another certificate.
-    pub fn certified(
+    pub fn certified_key(
         &self,
         chain: &[CertificateDer<'static>],
         key: &PrivateKeyDer<'static>,
     ) -> Result<CertifiedKey, CertificateError> {
         let loaded = provider().key_provider.load_private_key(key.clone_key()).map_err(|e| {
-            let make_node = self.make_node();
+            let make_node = self.creation_advice();
             unusable(
                 self.key,
                 format!(
@@ -107,10 +107,10 @@ impl CertifiedFiles<'_> {
     ///
     /// # Errors
     /// Fails if it has expired or is not valid yet.
-    pub fn check_time(&self, own: &[u8], clock: &Clock) -> Result<(), CertificateError> {
+    pub fn check_validity(&self, own: &[u8], clock: &Clock) -> Result<(), CertificateError> {
         let (from, until) = self.validity(own)?;
         let now = clock.now();
-        let make_node = self.make_node();
+        let make_node = self.creation_advice();
         let problem = if now > until {
             format!("expired at {}; {make_node}", until.rfc3339())
         } else if now < from {
@@ -124,7 +124,7 @@ impl CertifiedFiles<'_> {
 
     /// Returns advice on how to create these files.
     #[must_use]
-    pub fn make_node(&self) -> String {
+    pub fn creation_advice(&self) -> String {
         format!("create one with `kvs cert node {}`", self.name)
     }
 
@@ -139,7 +139,7 @@ impl CertifiedFiles<'_> {
 /// Returns the mode of `path` if anyone but its owner has access. Root-owned files may be
 /// group-readable, because that is how containers receive secrets.
 #[must_use]
-pub fn open_to_others(path: &Path) -> Option<u32> {
+pub fn world_accessible_mode(path: &Path) -> Option<u32> {
     let found = std::fs::metadata(path).ok()?;
     let closed_to = if found.uid() == 0 { 0o037 } else { 0o077 };
     Some(found.mode() & 0o777).filter(|mode| mode & closed_to != 0)
@@ -148,7 +148,7 @@ pub fn open_to_others(path: &Path) -> Option<u32> {
 /// Returns a warning if other users can read the private key.
 #[must_use]
 pub fn readable_by_others(key: &Path) -> Option<String> {
-    open_to_others(key)?;
+    world_accessible_mode(key)?;
     let key = key.display();
     Some(format!("{key}: other users can read this private key; run `chmod 600 {key}`"))
 }
@@ -204,7 +204,7 @@ impl FileFindings {
     }
 
     /// Warns if the certificate expires soon. Expired certificates are reported elsewhere.
-    pub fn check_end(&mut self, file: &Path, der: &[u8], advice: &str, clock: &Clock) {
+    pub fn check_expiry(&mut self, file: &Path, der: &[u8], advice: &str, clock: &Clock) {
         let Ok((_, end)) = validity(der) else { return };
         if end > clock.now() && end.since(clock.now()) < RENEW_BEFORE {
             let file = file.display();
@@ -214,7 +214,7 @@ impl FileFindings {
     }
 
     /// Warns if the CA in `file`, which expires at `end`, is due for replacement.
-    pub fn check_ca_end(&mut self, file: &Path, end: Timestamp, clock: &Clock) {
+    pub fn check_ca_expiry(&mut self, file: &Path, end: Timestamp, clock: &Clock) {
         if end.since(clock.now()) < REPLACE_CA_BEFORE {
             let file = file.display();
             self.warnings
@@ -255,7 +255,7 @@ pub(super) fn instead_of_key(bytes: &[u8]) -> &'static str {
     } else if begins("PUBLIC KEY") {
         "it is a public key;"
     } else {
-        other(bytes)
+        describe_other_format(bytes)
     }
 }
 
@@ -267,11 +267,11 @@ fn instead_of_certificate(bytes: &[u8]) -> &'static str {
     } else if text.contains("PRIVATE KEY-----") {
         "it is a private key;"
     } else {
-        other(bytes)
+        describe_other_format(bytes)
     }
 }
 
-fn other(bytes: &[u8]) -> &'static str {
+fn describe_other_format(bytes: &[u8]) -> &'static str {
     if bytes.trim_ascii().is_empty() {
         "the file is empty;"
     } else if bytes.first() == Some(&0x30) && std::str::from_utf8(bytes).is_err() {

@@ -55,7 +55,7 @@ impl CertificateError {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "passed to map_err")]
-fn failed(error: rcgen::Error) -> CertificateError {
+fn generation_error(error: rcgen::Error) -> CertificateError {
     CertificateError(format!("cannot create the certificate: {error}"))
 }
 
@@ -64,13 +64,13 @@ fn failed(error: rcgen::Error) -> CertificateError {
 /// # Errors
 /// Fails if the system's random number generator fails.
 pub fn make_ca(clock: &Clock) -> Result<(String, String), CertificateError> {
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)?;
     // A random name lets several CAs share one file.
     let mark = u32::from_be_bytes(clock.random());
     let mut params = params(clock, &format!("kvs CA {mark:08x}"), clock.now().plus(CA_VALIDITY));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let certificate = params.self_signed(&key).map_err(failed)?;
+    let certificate = params.self_signed(&key).map_err(generation_error)?;
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
@@ -98,8 +98,8 @@ pub fn make_node(
     params.extended_key_usages =
         vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
     params.use_authority_key_identifier_extension = true;
-    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(failed)?;
-    let certificate = params.signed_by(&key, &issuer).map_err(failed)?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(generation_error)?;
+    let certificate = params.signed_by(&key, &issuer).map_err(generation_error)?;
     Ok((certificate.pem(), key.serialize_pem()))
 }
 
@@ -125,7 +125,7 @@ pub fn cross_sign(
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.use_authority_key_identifier_extension = true;
-    let signed = params.signed_by(new.issuer.key(), &old.issuer).map_err(failed)?;
+    let signed = params.signed_by(new.issuer.key(), &old.issuer).map_err(generation_error)?;
     let earlier = certificates(earlier).unwrap_or_default().into_iter().map(|pem| pem.contents);
     let chain = [signed.der().to_vec(), old.der].into_iter().chain(earlier);
     Ok(chain.take(2 * FORMER_CAS_MAX).map(|der| encode_pem("CERTIFICATE", der)).collect())
@@ -146,8 +146,10 @@ fn subject_of(certificate: &X509Certificate<'_>) -> Result<DistinguishedName, Ce
         let oid: Vec<_> = part.attr_type().iter().ok_or_else(unusual)?.collect();
         let text = part.as_str().map_err(|_| unusual())?;
         let value = match part.attr_value().tag() {
-            Tag::PrintableString => DnValue::PrintableString(text.try_into().map_err(failed)?),
-            Tag::Ia5String => DnValue::Ia5String(text.try_into().map_err(failed)?),
+            Tag::PrintableString => {
+                DnValue::PrintableString(text.try_into().map_err(generation_error)?)
+            }
+            Tag::Ia5String => DnValue::Ia5String(text.try_into().map_err(generation_error)?),
             _ => text.into(),
         };
         subject.push(DnType::from_oid(&oid), value);
@@ -204,7 +206,11 @@ fn authority(clock: &Clock, cert_pem: &str, key_pem: &str) -> Result<Authority, 
             return Err(CertificateError::unusable("the CA's certificate", problem));
         }
         let issuer = Issuer::from_ca_cert_der(&pem.contents.as_slice().into(), key);
-        return Ok(Authority { issuer: issuer.map_err(failed)?, der: pem.contents.clone(), end });
+        return Ok(Authority {
+            issuer: issuer.map_err(generation_error)?,
+            der: pem.contents.clone(),
+            end,
+        });
     }
     let problem = "does not match any certificate in the CA file; use the pair from `kvs cert ca`";
     Err(CertificateError::unusable(what, problem))
@@ -242,7 +248,7 @@ fn host_name(host: &str) -> Result<SanType, CertificateError> {
 
 fn dns_name(name: &str) -> Result<SanType, CertificateError> {
     check_dns(name)?;
-    let text = name.try_into().map_err(failed)?;
+    let text = name.try_into().map_err(generation_error)?;
     Ok(SanType::DnsName(text))
 }
 
@@ -304,7 +310,7 @@ impl Description {
     pub fn covers(&self, host: &str) -> bool {
         match host.parse::<IpAddr>() {
             Ok(address) => self.addresses.contains(&address.to_string()),
-            Err(_) => carries(&self.names, host),
+            Err(_) => contains_name(&self.names, host),
         }
     }
 }
@@ -356,7 +362,7 @@ pub fn dns_names(der: &[u8]) -> Vec<String> {
 
 /// Whether `names` contains `name`, ignoring ASCII case (RFC 4343). Wildcards never match.
 #[must_use]
-pub fn carries(names: &[String], name: &str) -> bool {
+pub fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|n| n.eq_ignore_ascii_case(name))
 }
 
@@ -373,7 +379,7 @@ pub fn validity(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> 
 /// Returns when the CA expires that has signed a certificate of `chain`. Of several such
 /// `authorities`, the one that lasts longest counts.
 #[must_use]
-pub fn authority_end<T: AsRef<[u8]>>(chain: &[T], authorities: &[T]) -> Option<Timestamp> {
+pub fn ca_expiry<T: AsRef<[u8]>>(chain: &[T], authorities: &[T]) -> Option<Timestamp> {
     let chain: Vec<_> = chain.iter().filter_map(|der| parse(der.as_ref()).ok()).collect();
     let authorities = authorities.iter().filter_map(|der| parse(der.as_ref()).ok());
     let issuers = authorities.filter(|ca| chain.iter().any(|it| it.issuer() == ca.subject()));

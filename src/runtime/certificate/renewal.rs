@@ -32,7 +32,7 @@ pub struct ListenerFiles {
     /// Other files to watch, such as the private key and the CA.
     pub others: Vec<PathBuf>,
     /// The consequence of an invalid certificate, for log messages.
-    pub harm: &'static str,
+    pub consequence: &'static str,
     /// The node name, for log messages.
     pub name: String,
 }
@@ -46,7 +46,7 @@ pub struct Loaded<T> {
     /// The subjects of the trusted CAs.
     pub authorities: Vec<String>,
     /// When the CA that signed the certificate expires, if the listener knows it.
-    pub authority_end: Option<Timestamp>,
+    pub ca_expiry: Option<Timestamp>,
 }
 
 impl<T> Loaded<T> {
@@ -55,7 +55,7 @@ impl<T> Loaded<T> {
             door: door.to_owned(),
             expires_at: self.validity.1.rfc3339(),
             authorities: self.authorities.clone(),
-            authority_expires_at: self.authority_end.map(Timestamp::rfc3339),
+            authority_expires_at: self.ca_expiry.map(Timestamp::rfc3339),
             error: None,
         }
     }
@@ -64,13 +64,13 @@ impl<T> Loaded<T> {
 type Loader<T> = Arc<dyn Fn() -> Result<Loaded<T>, CertificateError> + Send + Sync>;
 
 /// Watches one listener's certificate files.
-pub struct Renewal<T> {
+pub struct CertificateReloader<T> {
     files: ListenerFiles,
     load: Loader<T>,
     clock: Clock,
     /// The validity period of the current certificate.
     validity: (Timestamp, Timestamp),
-    authority_end: Option<Timestamp>,
+    ca_expiry: Option<Timestamp>,
     /// Hash of the files at the last load attempt.
     attempted: [u8; 32],
     /// Hash of the files at the last poll.
@@ -102,7 +102,7 @@ impl ListenerFiles {
     }
 }
 
-impl<T: Send + 'static> Renewal<T> {
+impl<T: Send + 'static> CertificateReloader<T> {
     /// Calls `load` once and returns the result along with a watcher for later changes.
     ///
     /// # Errors
@@ -121,7 +121,7 @@ impl<T: Send + 'static> Renewal<T> {
             load: Arc::new(load),
             clock: clock.clone(),
             validity: loaded.validity,
-            authority_end: loaded.authority_end,
+            ca_expiry: loaded.ca_expiry,
             attempted: hash,
             seen: hash,
             warned_at: None,
@@ -139,7 +139,7 @@ impl<T: Send + 'static> Renewal<T> {
 
     /// Waits for the next successful reload. Keeps expiry metrics and warnings up to date
     /// meanwhile.
-    pub async fn renewed(&mut self, metrics: &Metrics) -> T {
+    pub async fn next_reload(&mut self, metrics: &Metrics) -> T {
         loop {
             self.report(metrics);
             let asked = tokio::select! {
@@ -186,7 +186,7 @@ impl<T: Send + 'static> Renewal<T> {
             return Err(format!("{file}: is only valid from {from} to {until}"));
         }
         self.validity = validity;
-        self.authority_end = loaded.authority_end;
+        self.ca_expiry = loaded.ca_expiry;
         self.warned_at = None;
         self.status.send_replace(loaded.life(self.files.door));
         tracing::info!(
@@ -208,7 +208,7 @@ impl<T: Send + 'static> Renewal<T> {
         let door = [("door", self.files.door)];
         let left = seconds(until) - seconds(wall);
         metrics.certificate_expires_seconds.get_or_create(&door).set(left);
-        if let Some(end) = self.authority_end {
+        if let Some(end) = self.ca_expiry {
             metrics.ca_expires_seconds.get_or_create(&door).set(seconds(end) - seconds(wall));
         }
         let is_refused = self.status.borrow().error.is_some();
@@ -217,7 +217,7 @@ impl<T: Send + 'static> Renewal<T> {
         let every = if is_valid { EXPIRY_WARNING_INTERVAL } else { INVALID_WARNING_INTERVAL };
         let now = self.clock.instant();
         let warned = self.warned_at.is_some_and(|at| now.saturating_duration_since(at) < every);
-        let ca_end = self.authority_end.filter(|end| end.since(wall) < REPLACE_CA_BEFORE);
+        let ca_end = self.ca_expiry.filter(|end| end.since(wall) < REPLACE_CA_BEFORE);
         let is_due = !is_valid || until.since(wall) < RENEW_BEFORE;
         if warned || !(is_due || ca_end.is_some()) {
             return;
@@ -230,7 +230,7 @@ impl<T: Send + 'static> Renewal<T> {
         if !is_due || ca_end.is_some_and(|end| end <= until) {
             return;
         }
-        let ListenerFiles { cert, harm, name, .. } = &self.files;
+        let ListenerFiles { cert, consequence, name, .. } = &self.files;
         let file = cert.display();
         let fix = format!(
             "create a new one with `kvs cert node {name}`, unless its CA ends too; no restart is \
@@ -242,11 +242,11 @@ impl<T: Send + 'static> Renewal<T> {
         } else if wall < from {
             let from = from.rfc3339();
             tracing::warn!(
-                "{file}: is not valid before {from}: {harm}; correct this machine's clock, or \
+                "{file}: is not valid before {from}: {consequence}; correct this machine's clock, or \
                  {fix}"
             );
         } else {
-            tracing::warn!("{file}: expired at {until}: {harm}; {fix}");
+            tracing::warn!("{file}: expired at {until}: {consequence}; {fix}");
         }
     }
 }
@@ -297,32 +297,37 @@ mod tests {
             self.write("n1-key.pem", &key);
         }
 
-        fn open(&self) -> Renewal<()> {
+        fn open(&self) -> CertificateReloader<()> {
             let path = |name| self.dir.path().join(name);
             let cert = path("n1.pem");
             let key = path("n1-key.pem");
             let name = "n1".to_owned();
             let others = vec![key.clone()];
-            let files =
-                ListenerFiles { door: DOOR, cert: cert.clone(), others, harm: "no harm", name };
+            let files = ListenerFiles {
+                door: DOOR,
+                cert: cert.clone(),
+                others,
+                consequence: "no consequence",
+                name,
+            };
             let load = move || {
                 let files = CertifiedFiles { cert: &cert, key: &key, name: "n1" };
                 let chain = files.chain()?;
-                files.certified(&chain, &files.private_key()?)?;
+                files.certified_key(&chain, &files.private_key()?)?;
                 Ok(Loaded {
                     tls: (),
                     validity: certificate::validity(&chain[0])?,
                     authorities: vec![],
-                    authority_end: None,
+                    ca_expiry: None,
                 })
             };
-            Renewal::open(files, &self.clock(), load).unwrap().1
+            CertificateReloader::open(files, &self.clock(), load).unwrap().1
         }
     }
 
     /// Whether a reload succeeds within a minute.
-    async fn renewed(certificates: &mut Renewal<()>, metrics: &Metrics) -> bool {
-        tokio::time::timeout(POLL_INTERVAL * 30, certificates.renewed(metrics)).await.is_ok()
+    async fn renewed(certificates: &mut CertificateReloader<()>, metrics: &Metrics) -> bool {
+        tokio::time::timeout(POLL_INTERVAL * 30, certificates.next_reload(metrics)).await.is_ok()
     }
 
     #[tokio::test(start_paused = true)]
@@ -362,7 +367,7 @@ mod tests {
         let new_key = files.read("n1-key.pem");
         files.write("n1-key.pem", &old_key);
         let look =
-            tokio::time::timeout(POLL_INTERVAL * 3 / 2, certificates.renewed(&metrics)).await;
+            tokio::time::timeout(POLL_INTERVAL * 3 / 2, certificates.next_reload(&metrics)).await;
         assert!(look.is_err() && certificates.view().life.borrow().error.is_none());
         files.write("n1-key.pem", &new_key);
         assert!(renewed(&mut certificates, &metrics).await);

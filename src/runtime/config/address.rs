@@ -22,7 +22,10 @@ pub(super) fn resolve(text: &str) -> Result<SocketAddr, String> {
 
 /// If the setting `key` is an address whose host name does not resolve, returns the address to use
 /// instead, or `None` to leave it unset, and a warning. A node has to start without its network.
-pub(super) fn stand_in(key: &str, text: &str) -> Option<(Option<SocketAddr>, String)> {
+pub(super) fn fallback_if_unresolved(
+    key: &str,
+    text: &str,
+) -> Option<(Option<SocketAddr>, String)> {
     let (ip, instead) = match key {
         // Peers have to authenticate, but clients may not.
         "http.listen" => (Some(Ipv4Addr::LOCALHOST), "listening on 127.0.0.1"),

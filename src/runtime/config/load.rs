@@ -12,7 +12,7 @@ use std::path::Path;
 use toml::{Table, Value};
 
 use super::validate::depends_on;
-use super::{Config, ConfigError, KeyInForce, address};
+use super::{Config, ConfigError, EffectiveSetting, address};
 use kvs_core::model::duration;
 
 /// The documented defaults, as printed by `kvs config default`.
@@ -46,11 +46,11 @@ const OTHER_VARIABLES: [&str; 8] = [
 ];
 
 /// The maximum edit distance at which a variable is reported as a likely typo.
-const MISSPELT_CHANGES_MAX: usize = 2;
+const TYPO_DISTANCE_MAX: usize = 2;
 
 /// A loaded configuration and any problems found in it.
 #[derive(Debug)]
-pub struct Examined {
+pub struct LoadedConfig {
     /// The configuration, ignoring values that could not be parsed.
     pub config: Config,
     /// Unknown keys first, then malformed values, then range errors.
@@ -58,21 +58,21 @@ pub struct Examined {
     /// Warnings about names that do not resolve, and variables that look like misspelt keys.
     pub warnings: Vec<String>,
     /// Every key with its value and source, sorted by name.
-    pub keys: Vec<KeyInForce>,
+    pub keys: Vec<EffectiveSetting>,
 }
 
-impl Examined {
+impl LoadedConfig {
     /// Whether no file, variable or option has set `key`.
     #[must_use]
     pub fn is_default(&self, key: &str) -> bool {
-        self.keys.iter().any(|known| known.key == key && known.place.is_none())
+        self.keys.iter().any(|known| known.key == key && known.source.is_none())
     }
 
     /// Returns the configuration if it is valid.
     ///
     /// # Errors
     /// Lists every fault, one per line.
-    pub fn valid(self) -> Result<Config, ConfigError> {
+    pub fn into_valid(self) -> Result<Config, ConfigError> {
         if self.faults.is_empty() {
             return Ok(self.config);
         }
@@ -81,12 +81,12 @@ impl Examined {
     }
 }
 
-/// Implements [`Config::examine`]. `file` is the file's contents and its name.
-pub(super) fn examine(
+/// Implements [`Config::load_unchecked`]. `file` is the file's contents and its name.
+pub(super) fn load_unchecked(
     file: Option<(&str, &str)>,
     env: &BTreeMap<String, String>,
     sets: &[(String, String)],
-) -> Result<Examined, ConfigError> {
+) -> Result<LoadedConfig, ConfigError> {
     let defaults = parse(DEFAULT_TOML, "default.toml")?;
     let known = known_keys(&defaults);
     let mut faults = Vec::new();
@@ -94,56 +94,56 @@ pub(super) fn examine(
 
     // Key, source and parsed value (`None` for an unknown key), in order of rising precedence.
     let mut given = Vec::new();
-    if let Some((text, place)) = file {
-        for (key, value) in flatten(&parse(text, place)?) {
+    if let Some((text, source)) = file {
+        for (key, value) in flatten(&parse(text, source)?) {
             if value.as_table().is_some_and(Table::is_empty) {
-                faults.extend(unknown_table(&key, &known, place));
+                faults.extend(unknown_table(&key, &known, source));
             } else {
                 let value = known.get(&key).map(|default| from_file(&key, default, value));
-                given.push((key, place.to_owned(), value));
+                given.push((key, source.to_owned(), value));
             }
         }
     }
-    let mut give_text = |key: String, place: String, text: &str| {
+    let mut add_text = |key: String, source: String, text: &str| {
         let value = known.get(&key).map(|default| from_text(&key, default, text));
         // An empty value counts as unset.
         if !text.is_empty() || value.is_none() {
-            given.push((key, place, value));
+            given.push((key, source, value));
         }
     };
     for (name, text) in env {
         if let Some(key) = env_key(name, &known) {
-            give_text(key, format!("the environment ({name})"), text);
-        } else if let Some(meant) = meant_variable(name, &known) {
+            add_text(key, format!("the environment ({name})"), text);
+        } else if let Some(meant) = suggest_variable(name, &known) {
             warnings.push(format!("the variable {name} has no effect; did you mean {meant}?"));
         }
     }
     for (key, text) in sets {
-        give_text(key.clone(), "--set".to_owned(), text);
+        add_text(key.clone(), "--set".to_owned(), text);
     }
 
     let mut table = defaults.clone();
-    let mut places = BTreeMap::new();
+    let mut sources = BTreeMap::new();
     let mut invalid = Vec::new();
     let mut unresolved = BTreeMap::new();
-    for (key, place, mut value) in given {
+    for (key, source, mut value) in given {
         unresolved.remove(&key);
         if let Some(Ok(Value::String(text))) = &mut value
-            && let Some((stand_in, warning)) = address::stand_in(&key, text)
+            && let Some((fallback, warning)) = address::fallback_if_unresolved(&key, text)
         {
             warnings.push(warning);
             unresolved.insert(key.clone(), text.clone());
-            let Some(stand_in) = stand_in else { continue };
-            *text = stand_in.to_string();
+            let Some(fallback) = fallback else { continue };
+            *text = fallback.to_string();
         }
         match value.map(|value| check_value(&defaults, &key, value?)) {
-            None => faults.push(unknown(&key, &known, &place)),
-            Some(Err(problem)) => invalid.push((format!("{key} in {place}: {problem}"), key)),
+            None => faults.push(unknown_key(&key, &known, &source)),
+            Some(Err(problem)) => invalid.push((format!("{key} in {source}: {problem}"), key)),
             Some(Ok(value)) => {
                 // An invalid value is harmless once a later source overrides it.
                 invalid.retain(|(_, other)| *other != key);
                 set(&mut table, &key, value);
-                places.insert(key, place);
+                sources.insert(key, source);
             }
         }
     }
@@ -153,9 +153,9 @@ pub(super) fn examine(
     let mut values: BTreeMap<_, _> = flatten(&table).into_iter().collect();
     let keys = known
         .into_keys()
-        .map(|key| KeyInForce {
+        .map(|key| EffectiveSetting {
             value: values.remove(&key).cloned(),
-            place: places.remove(&key),
+            source: sources.remove(&key),
             key,
         })
         .collect();
@@ -165,7 +165,7 @@ pub(super) fn examine(
         ConfigError::Range { key, .. } => !unparsed.iter().any(|other| depends_on(key, other)),
         ConfigError::Invalid(_) => true,
     }));
-    Ok(Examined { config, faults, warnings, keys })
+    Ok(LoadedConfig { config, faults, warnings, keys })
 }
 
 /// Tries `value` on top of the defaults, so that any error can be attributed to `key`.
@@ -180,12 +180,12 @@ fn deserialize(table: Table) -> Result<Config, String> {
 }
 
 /// Parses TOML, reducing any error to a single line that includes the line number.
-fn parse(text: &str, place: &str) -> Result<Table, ConfigError> {
+fn parse(text: &str, source: &str) -> Result<Table, ConfigError> {
     text.parse::<Table>().map_err(|e| {
         let start = e.span().and_then(|span| text.get(..span.start));
         let line = start.map_or(1, |before| before.matches('\n').count() + 1);
         let message = e.message().replace('\n', ", ");
-        ConfigError::Invalid(format!("{place}, line {line}: {message}; fix the TOML syntax"))
+        ConfigError::Invalid(format!("{source}, line {line}: {message}; fix the TOML syntax"))
     })
 }
 
@@ -214,7 +214,7 @@ fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
 }
 
 /// If `name` looks like a typo, returns the variable that was probably intended.
-fn meant_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
+fn suggest_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
     if OTHER_VARIABLES.contains(&name) || env_key(name, known).is_some() {
         return None;
     }
@@ -231,7 +231,7 @@ fn meant_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String>
     let others = others.map(|(text, other)| (text, other.to_owned()));
     let changes = |text: &str| strsim::osa_distance(text, &given);
     // Allow fewer edits for short names, or almost anything would match.
-    let close = |text: &str| changes(text) <= MISSPELT_CHANGES_MAX.min(text.len() / 3);
+    let close = |text: &str| changes(text) <= TYPO_DISTANCE_MAX.min(text.len() / 3);
     let all = keys.chain(others).filter(|(text, _)| close(text));
     all.min_by_key(|(text, _)| changes(text)).map(|(_, variable)| variable)
 }
@@ -256,7 +256,7 @@ fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
         Value::Array(_) if is_toml_list(text) => {
             let parsed = format!("x = {text}").parse::<Table>().ok();
             let list = parsed.and_then(|mut table| table.remove("x"));
-            let list = list.filter(is_list_of_texts);
+            let list = list.filter(is_string_list);
             list.ok_or_else(|| format!("`{text}` is not a list; write it like a:1,b:1"))
         }
         Value::Array(_) => {
@@ -293,7 +293,7 @@ pub fn parse_size(text: &str) -> Option<i64> {
 fn from_file(key: &str, default: &Value, value: &Value) -> Result<Value, String> {
     let is_duration = default.as_str().is_some_and(|text| duration::parse(text).is_ok());
     match (default, value) {
-        (Value::Array(_), _) if is_list_of_texts(value) => Ok(value.clone()),
+        (Value::Array(_), _) if is_string_list(value) => Ok(value.clone()),
         _ if default.same_type(value) && !value.is_array() => Ok(value.clone()),
         (_, Value::String(text)) => from_text(key, default, text),
         (Value::Boolean(_), _) => Err(format!("`{value}` is not a boolean; use true or false")),
@@ -318,7 +318,7 @@ fn is_toml_list(text: &str) -> bool {
     text.starts_with('[') && !is_address
 }
 
-fn is_list_of_texts(value: &Value) -> bool {
+fn is_string_list(value: &Value) -> bool {
     value.as_array().is_some_and(|items| items.iter().all(Value::is_str))
 }
 
@@ -369,28 +369,28 @@ fn is_table(name: &str, known: &BTreeMap<String, Value>) -> bool {
 }
 
 /// Returns an error with a suggestion unless `name` is a known table.
-fn unknown_table(name: &str, known: &BTreeMap<String, Value>, place: &str) -> Option<ConfigError> {
+fn unknown_table(name: &str, known: &BTreeMap<String, Value>, source: &str) -> Option<ConfigError> {
     if is_table(name, known) {
         return None;
     }
     let alike = |table: &str| strsim::jaro_winkler(table, &name.to_ascii_lowercase());
     let tables = known.keys().filter_map(|key| Some(key.rsplit_once('.')?.0));
     let nearest = tables.max_by(|a, b| alike(a).total_cmp(&alike(b))).unwrap_or_default();
-    Some(ConfigError::unknown(name, place, &format!("did you mean the table `[{nearest}]`?")))
+    Some(ConfigError::unknown(name, source, &format!("did you mean the table `[{nearest}]`?")))
 }
 
 /// Builds the error for an unknown key, suggesting the closest known one.
-fn unknown(key: &str, known: &BTreeMap<String, Value>, place: &str) -> ConfigError {
+fn unknown_key(key: &str, known: &BTreeMap<String, Value>, source: &str) -> ConfigError {
     let advice = if is_table(key, known) {
         format!("`{key}` is a table; put its keys under `[{key}]` or use `{key}.KEY`")
     } else {
-        format!("did you mean {}?", nearest(key, known))
+        format!("did you mean {}?", suggest_key(key, known))
     };
-    ConfigError::unknown(key, place, &advice)
+    ConfigError::unknown(key, source, &advice)
 }
 
 /// Returns the closest known key in backticks. A bare name such as `listen` yields every match.
-fn nearest(key: &str, known: &BTreeMap<String, Value>) -> String {
+fn suggest_key(key: &str, known: &BTreeMap<String, Value>) -> String {
     let plain = |text: &str| text.to_ascii_lowercase().replace('-', "_");
     let given = plain(key);
     let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_owned();

@@ -21,7 +21,7 @@ use serde::{Deserialize, Deserializer};
 pub use address::{TrustedProxies, listen_advice};
 use kvs_core::model::duration;
 pub use load::parse_size;
-pub use load::{DEFAULT_TOML, Examined};
+pub use load::{DEFAULT_TOML, LoadedConfig};
 
 /// All settings of a node. See `default.toml` for each field's meaning, range and default.
 #[derive(Clone, Debug, Deserialize)]
@@ -76,7 +76,7 @@ pub struct HttpsConfig {
 #[derive(Clone, Debug, Deserialize)]
 pub struct AuthConfig {
     pub keys_dir: Option<PathBuf>,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub token_lifetime_max: Duration,
     pub allow_anonymous_read: bool,
     pub allow_anonymous_write: bool,
@@ -95,7 +95,7 @@ pub struct AuditConfig {
 #[derive(Clone, Debug, Deserialize)]
 pub struct BackupConfig {
     pub dir: Option<PathBuf>,
-    #[serde(default, deserialize_with = "some_span")]
+    #[serde(default, deserialize_with = "optional_duration")]
     pub every: Option<Duration>,
     pub keep: usize,
 }
@@ -108,9 +108,9 @@ pub struct GossipConfig {
     pub advertise: Option<SocketAddr>,
     pub seeds: Vec<String>,
     pub key_file: Option<PathBuf>,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub probe_period: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub forget_after: Duration,
 }
 
@@ -153,29 +153,29 @@ pub struct StorageConfig {
     pub feed_bytes_max: usize,
     pub superseded_bytes_max: usize,
     pub free_bytes_min: u64,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub tombstones_kept: Duration,
     pub dead_bytes_max: u64,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct SyncConfig {
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub interval: Duration,
     pub push: bool,
     pub metered: bool,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub clock_drift_max: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub bootstrap_wait: Duration,
     pub serve_alone: bool,
-    #[serde(deserialize_with = "span_or_zero")]
+    #[serde(deserialize_with = "duration_or_zero")]
     pub catch_up_wait: Duration,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct QuorumConfig {
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub timeout: Duration,
 }
 
@@ -194,28 +194,28 @@ pub struct LimitsConfig {
     pub waiting_max: usize,
     pub waiting_bytes_max: usize,
     pub sessions_per_owner_max: usize,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub request_timeout: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub idle_timeout: Duration,
-    #[serde(deserialize_with = "span")]
+    #[serde(deserialize_with = "positive_duration")]
     pub shutdown_wait: Duration,
 }
 
-fn span<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+fn positive_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     let text = String::deserialize(from)?;
     duration::parse(&text).map_err(serde::de::Error::custom)
 }
 
-fn span_or_zero<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
+fn duration_or_zero<'de, D: Deserializer<'de>>(from: D) -> Result<Duration, D::Error> {
     match String::deserialize(from)?.as_str() {
         "0" | "0s" => Ok(Duration::ZERO),
         text => duration::parse(text).map_err(serde::de::Error::custom),
     }
 }
 
-fn some_span<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
-    span(from).map(Some)
+fn optional_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>, D::Error> {
+    positive_duration(from).map(Some)
 }
 
 fn address<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
@@ -241,21 +241,21 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    fn unknown(key: &str, place: &str, advice: &str) -> Self {
+    fn unknown(key: &str, source: &str, advice: &str) -> Self {
         let hint = "`kvs config default` lists all keys";
-        Self::Invalid(format!("unknown key `{key}` in {place}; {advice} ({hint})"))
+        Self::Invalid(format!("unknown key `{key}` in {source}; {advice} ({hint})"))
     }
 }
 
 /// A key with its effective value.
 #[derive(Clone, Debug)]
-pub struct KeyInForce {
+pub struct EffectiveSetting {
     /// The dotted name, such as `http.listen`.
     pub key: String,
     /// `None` if the key is optional and unset.
     pub value: Option<toml::Value>,
     /// The file, variable or option that set the value, or `None` for the default.
-    pub place: Option<String>,
+    pub source: Option<String>,
 }
 
 impl Config {
@@ -268,7 +268,7 @@ impl Config {
         env: &BTreeMap<String, String>,
         sets: &[(String, String)],
     ) -> Result<Self, ConfigError> {
-        Self::examine(file, env, sets)?.valid()
+        Self::load_unchecked(file, env, sets)?.into_valid()
     }
 
     /// Looks up the [`Self::unresolved`] names, which blocks. If any of them resolves now, returns
@@ -304,14 +304,14 @@ impl Config {
     ///
     /// # Errors
     /// Fails only if the file cannot be read or is not valid TOML.
-    pub fn examine(
+    pub fn load_unchecked(
         file: Option<&Path>,
         env: &BTreeMap<String, String>,
         sets: &[(String, String)],
-    ) -> Result<Examined, ConfigError> {
+    ) -> Result<LoadedConfig, ConfigError> {
         let text = file.map(load::read).transpose()?;
-        let place = file.map(|f| f.display().to_string()).unwrap_or_default();
-        load::examine(text.as_deref().map(|text| (text, place.as_str())), env, sets)
+        let source = file.map(|f| f.display().to_string()).unwrap_or_default();
+        load::load_unchecked(text.as_deref().map(|text| (text, source.as_str())), env, sets)
     }
 
     /// Returns the defaults with clustering off, since clustering requires certificates.

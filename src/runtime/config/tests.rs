@@ -5,16 +5,16 @@ use super::*;
 
 const ALONE: &str = "clustering_enabled = false\n";
 
-fn examine(text: &str, env: &[(&str, &str)], sets: &[(&str, &str)]) -> Examined {
+fn load_unchecked(text: &str, env: &[(&str, &str)], sets: &[(&str, &str)]) -> LoadedConfig {
     let own = |(k, v): &(&str, &str)| ((*k).to_owned(), (*v).to_owned());
     let env = env.iter().map(own).collect();
     let sets: Vec<_> = sets.iter().map(own).collect();
     let text = format!("{ALONE}{text}");
-    load::examine(Some((&text, "kvs.toml")), &env, &sets).unwrap()
+    load::load_unchecked(Some((&text, "kvs.toml")), &env, &sets).unwrap()
 }
 
 fn load(text: &str, env: &[(&str, &str)], sets: &[(&str, &str)]) -> Result<Config, String> {
-    examine(text, env, sets).valid().map_err(|e| e.to_string())
+    load_unchecked(text, env, sets).into_valid().map_err(|e| e.to_string())
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_file_writes_each_type_in_its_own_form() {
     let config = load(text, &[], &[]).unwrap();
     assert_eq!((config.sync.interval.as_secs(), config.limits.connections_max), (7, 12));
     assert_eq!(config.gossip.seeds, ["a:1"]);
-    let broken = load::examine(Some(("a = 1\n[node\n", "kvs.toml")), &BTreeMap::new(), &[]);
+    let broken = load::load_unchecked(Some(("a = 1\n[node\n", "kvs.toml")), &BTreeMap::new(), &[]);
     let error = broken.unwrap_err().to_string();
     assert!(error.starts_with("kvs.toml, line 2: ") && !error.contains('\n'), "{error}");
 }
@@ -163,7 +163,7 @@ fn all_faults_are_listed() {
     let text =
         "[HTTP]\nlisten = \"x\"\n[sync]\ninterval = \"soon\"\npush = 3\n[node]\nname = \"a b\"";
     let found =
-        examine(text, &[("KVS_HTTP__LISTEN", "::1:80")], &[("limits.value_bytes_max", "0")]);
+        load_unchecked(text, &[("KVS_HTTP__LISTEN", "::1:80")], &[("limits.value_bytes_max", "0")]);
     let faults: Vec<_> = found.faults.iter().map(ToString::to_string).collect();
     for part in [
         "`HTTP.listen` in kvs.toml; did you mean `http.listen`?",
@@ -178,7 +178,7 @@ fn all_faults_are_listed() {
     assert_eq!(faults.len(), 6, "{faults:#?}");
     let overridden = load("[sync]\ninterval = \"soon\"", &[], &[("sync.interval", "1s")]);
     assert!(overridden.is_ok(), "{overridden:?}");
-    let error = found.valid().unwrap_err().to_string();
+    let error = found.into_valid().unwrap_err().to_string();
     assert_eq!(error.lines().count(), 6, "each on a line of its own");
 }
 
@@ -225,7 +225,7 @@ fn misspelt_variables_produce_warnings() {
         ("KVS_TEST_BIN", None),
         ("OTHER_HTTP_LISTEN", None),
     ] {
-        let found = examine("", &[(name, "127.0.0.1:1")], &[]);
+        let found = load_unchecked("", &[(name, "127.0.0.1:1")], &[]);
         assert!(found.faults.is_empty(), "{name}: {:?}", found.faults);
         assert_eq!(found.config.http.listen.port(), 8080, "{name} has no effect");
         match meant {
@@ -242,14 +242,14 @@ fn misspelt_variables_produce_warnings() {
 
 #[test]
 fn every_key_reports_the_source_of_its_value() {
-    let found = examine(
+    let found = load_unchecked(
         "[sync]\ninterval = \"7s\"",
         &[("KVS_CAS_ENABLED", "false")],
         &[("gossip.seeds", "a:1")],
     );
     let of = |key: &str| {
         let found = found.keys.iter().find(|found| found.key == key).unwrap();
-        (found.value.as_ref().map(ToString::to_string), found.place.as_deref())
+        (found.value.as_ref().map(ToString::to_string), found.source.as_deref())
     };
     assert_eq!(of("sync.interval"), (Some("\"7s\"".into()), Some("kvs.toml")));
     assert_eq!(
@@ -275,7 +275,7 @@ fn listen_addresses_may_be_names() {
 fn a_name_that_does_not_resolve_is_only_a_warning() {
     let keys =
         ["http.listen", "gossip.listen", "peer.listen", "gossip.advertise", "peer.advertise"];
-    let found = examine("", &[], &keys.map(|key| (key, "no.such.host.invalid:7")));
+    let found = load_unchecked("", &[], &keys.map(|key| (key, "no.such.host.invalid:7")));
     assert!(found.faults.is_empty(), "{:?}", found.faults);
     for key in keys {
         let names_it = |warning: &&String| warning.starts_with(key) && warning.contains(".invalid");
@@ -309,7 +309,7 @@ fn one_mistake_causes_one_error() {
         assert!(error.starts_with(key) && error.lines().count() == 1, "{error}");
     }
     let file = Some(("clustering_enabled = \"no\"", "kvs.toml"));
-    let faults = load::examine(file, &BTreeMap::new(), &[]).unwrap().faults;
+    let faults = load::load_unchecked(file, &BTreeMap::new(), &[]).unwrap().faults;
     assert_eq!(faults.len(), 1, "{faults:?}");
 }
 

@@ -78,7 +78,7 @@ impl WebOrigin {
 
     /// Whether this origin has the same name and port as `host`.
     #[must_use]
-    pub fn is_at(&self, host: &WebHost) -> bool {
+    pub fn matches_host(&self, host: &WebHost) -> bool {
         self.host.name == host.name && self.host.port == self.port(host)
     }
 
@@ -94,7 +94,7 @@ impl WebOrigin {
 
 /// Parses an `http.hosts` entry. Brackets around an IPv6 address are optional.
 #[must_use]
-pub fn host_entry(text: &str) -> Option<WebHost> {
+pub fn parse_allowed_host(text: &str) -> Option<WebHost> {
     let address = text.parse::<Ipv6Addr>().ok();
     let address = address.map(|a| WebHost { name: a.to_canonical().to_string(), port: None });
     address.or_else(|| WebHost::parse(text)).filter(|host| !host.name.contains('*'))
@@ -106,7 +106,7 @@ pub(super) fn problems(
     origins: &[String],
 ) -> impl Iterator<Item = (&'static str, String)> {
     let form = "use a name without a scheme, path or wildcard, such as \"kvs.example.org\"";
-    let hosts = hosts.iter().filter(|text| host_entry(text).is_none());
+    let hosts = hosts.iter().filter(|text| parse_allowed_host(text).is_none());
     let origins = origins.iter().filter(|text| WebOrigin::parse(text).is_none());
     let hosts = hosts.map(move |bad| ("http.hosts", format!("`{bad}` is not a host; {form}")));
     hosts.chain(origins.map(|bad| ("http.origins", origin_problem(bad))))
@@ -169,7 +169,7 @@ mod tests {
     #[test]
     fn origins_are_compared_with_their_ports() {
         let at = |origin: &str, host: &str| {
-            WebOrigin::parse(origin).unwrap().is_at(&WebHost::parse(host).unwrap())
+            WebOrigin::parse(origin).unwrap().matches_host(&WebHost::parse(host).unwrap())
         };
         assert!(at("http://a:8080", "A:8080") && at("http://a", "a:80") && at("http://a:80", "a"));
         assert!(at("https://a", "a") && at("https://a", "a:443"));

@@ -62,15 +62,15 @@ pub fn start(format: LogFormat, level: Option<&str>) -> Result<(), String> {
         return Ok(());
     }
     let coloured = io::stderr().is_terminal();
-    let notice = move |lost| notice(format, coloured, lost);
+    let format_loss_warning = move |lost| format_loss_warning(format, coloured, lost);
     let writing = Arc::clone(&queue);
     // If the thread cannot start, the node keeps running without logs.
     let _ = std::thread::Builder::new().name("kvs-log".to_owned()).spawn(move || {
         loop {
-            writing.write_next(&mut io::stderr(), &notice);
+            writing.write_next(&mut io::stderr(), &format_loss_warning);
         }
     });
-    let repeats = Repeats::default();
+    let repeats = RateLimiter::default();
     let counted = repeats.clone();
     let reporter =
         std::thread::Builder::new().name("kvs-log-repeats".to_owned()).spawn(move || {
@@ -92,7 +92,7 @@ fn subscriber(
     coloured: bool,
     filter: EnvFilter,
     queue: Arc<LogQueue>,
-    repeats: Option<Repeats>,
+    repeats: Option<RateLimiter>,
 ) -> Dispatch {
     let base = tracing_subscriber::fmt().with_env_filter(filter).with_writer(queue);
     match format {
@@ -105,17 +105,17 @@ fn subscriber(
 
 /// Counts the lines from each place in the code, and suppresses those beyond [`REPEATS_MAX`].
 #[derive(Clone, Default)]
-struct Repeats(Arc<Mutex<RepeatCounts>>);
+struct RateLimiter(Arc<Mutex<CallsiteCounts>>);
 
-type RepeatCounts = HashMap<Identifier, (&'static Metadata<'static>, u64)>;
+type CallsiteCounts = HashMap<Identifier, (&'static Metadata<'static>, u64)>;
 
-impl Repeats {
+impl RateLimiter {
     /// Resets the counts, and logs what was suppressed.
     fn end_window(&self) {
         let counts = std::mem::take(&mut *self.0.lock());
-        for (place, count) in counts.into_values().filter(|(_, count)| *count > REPEATS_MAX) {
+        for (location, count) in counts.into_values().filter(|(_, count)| *count > REPEATS_MAX) {
             let suppressed = count - REPEATS_MAX;
-            let module = place.target();
+            let module = location.target();
             tracing::warn!(
                 suppressed,
                 module,
@@ -125,15 +125,15 @@ impl Repeats {
     }
 }
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for RateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        let place = event.metadata();
+        let location = event.metadata();
         // Debug output was asked for, and every failed request must be traceable by its id.
-        if *place.level() > Level::INFO || place.target().starts_with("kvs_server::http") {
+        if *location.level() > Level::INFO || location.target().starts_with("kvs_server::http") {
             return true;
         }
         let mut counts = self.0.lock();
-        let (_, count) = counts.entry(place.callsite()).or_insert((place, 0));
+        let (_, count) = counts.entry(location.callsite()).or_insert((location, 0));
         *count += 1;
         *count <= REPEATS_MAX
     }
@@ -160,14 +160,14 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     let text = payload.downcast_ref::<&str>().copied();
     let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
     let text = text.unwrap_or("no message");
-    let place = panic.location().map(ToString::to_string).unwrap_or_default();
+    let location = panic.location().map(ToString::to_string).unwrap_or_default();
     let thread = std::thread::current();
     let thread = thread.name().unwrap_or_default();
     let backtrace = std::backtrace::Backtrace::capture();
     if backtrace.status() == std::backtrace::BacktraceStatus::Captured {
-        tracing::error!(thread, place, %backtrace, "panicked: {text}");
+        tracing::error!(thread, place = location, %backtrace, "panicked: {text}");
     } else {
-        tracing::error!(thread, place, "panicked: {text}");
+        tracing::error!(thread, place = location, "panicked: {text}");
     }
     // The process is about to end, and the queue with it.
     if thread == "main" {
@@ -218,7 +218,7 @@ fn is_path(text: &str) -> bool {
 }
 
 /// Formats the warning about dropped lines.
-fn notice(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
+fn format_loss_warning(format: LogFormat, coloured: bool, lost: u64) -> Vec<u8> {
     // The real queue may be full, so format the line into a temporary one.
     let queue = Arc::new(LogQueue::new(Counter::default()));
     let subscriber = subscriber(format, coloured, EnvFilter::new("warn"), Arc::clone(&queue), None);
@@ -271,7 +271,7 @@ impl LogQueue {
     fn push(&self, line: Vec<u8>) {
         let mut state = self.state.lock();
         if state.bytes + line.len() > QUEUE_BYTES_MAX {
-            self.lose(&mut state, 1);
+            self.count_lost(&mut state, 1);
             return;
         }
         state.bytes += line.len();
@@ -279,13 +279,13 @@ impl LogQueue {
         self.added.notify_one();
     }
 
-    fn lose(&self, state: &mut QueueState, lines: u64) {
+    fn count_lost(&self, state: &mut QueueState, lines: u64) {
         state.lost += lines;
         self.lost_total.inc_by(lines);
     }
 
     /// Waits for the next line and returns it with the number of unreported drops.
-    fn next(&self) -> (Vec<u8>, u64) {
+    fn pop(&self) -> (Vec<u8>, u64) {
         let mut state = self.state.lock();
         state.writing = false;
         loop {
@@ -299,16 +299,16 @@ impl LogQueue {
         }
     }
 
-    fn write_next(&self, to: &mut impl Write, notice: &impl Fn(u64) -> Vec<u8>) {
-        let (line, lost) = self.next();
-        if lost > 0 && to.write_all(&notice(lost)).is_err() {
+    fn write_next(&self, to: &mut impl Write, format_loss_warning: &impl Fn(u64) -> Vec<u8>) {
+        let (line, lost) = self.pop();
+        if lost > 0 && to.write_all(&format_loss_warning(lost)).is_err() {
             let mut state = self.state.lock();
             // These are already included in `lost_total`.
             state.lost += lost;
-            return self.lose(&mut state, 1);
+            return self.count_lost(&mut state, 1);
         }
         if to.write_all(&line).is_err() {
-            self.lose(&mut self.state.lock(), 1);
+            self.count_lost(&mut self.state.lock(), 1);
         }
     }
 
@@ -356,7 +356,7 @@ mod tests {
     #[test]
     fn a_repeated_message_is_suppressed_and_counted_until_the_window_ends() {
         let queue = Arc::new(LogQueue::new(Counter::default()));
-        let repeats = Repeats::default();
+        let repeats = RateLimiter::default();
         let filter = EnvFilter::new("debug");
         let limit = Some(repeats.clone());
         let subscriber = subscriber(LogFormat::Text, false, filter, Arc::clone(&queue), limit);
@@ -440,12 +440,12 @@ mod tests {
 
     #[test]
     fn the_line_about_lost_lines_has_the_format_of_the_log() {
-        let text = String::from_utf8(notice(LogFormat::Text, false, 7)).unwrap();
+        let text = String::from_utf8(format_loss_warning(LogFormat::Text, false, 7)).unwrap();
         assert!(
             text.contains(" WARN ") && text.contains("lost=7") && text.ends_with('\n'),
             "{text}"
         );
-        let json = notice(LogFormat::Json, true, 7);
+        let json = format_loss_warning(LogFormat::Json, true, 7);
         let json: serde_json::Value = serde_json::from_slice(&json).unwrap();
         assert_eq!((&json["level"], &json["fields"]["lost"]), (&"WARN".into(), &7.into()));
     }

@@ -186,13 +186,13 @@ impl Metrics {
 
     /// Encodes all metrics in the Prometheus 0.0.4 text format.
     #[must_use]
-    pub fn plain_with(&self, stats: &NodeStats) -> String {
-        to_prometheus(&self.text_with(stats))
+    pub fn encode_prometheus(&self, stats: &NodeStats) -> String {
+        to_prometheus(&self.encode_open_metrics(stats))
     }
 
     /// Encodes all metrics as OpenMetrics 1.0.
     #[must_use]
-    pub fn text_with(&self, stats: &NodeStats) -> String {
+    pub fn encode_open_metrics(&self, stats: &NodeStats) -> String {
         let mut text = String::new();
         // Writing to a `String` cannot fail.
         let _ = encode_registry(&mut text, &self.registry);
@@ -241,12 +241,13 @@ mod tests {
     #[test]
     fn unreplicated_writes_are_shown_only_while_they_are_known() {
         let metrics = Metrics::new();
-        let text = metrics.text_with(&NodeStats { unreplicated: Some(7), ..NodeStats::default() });
+        let text = metrics
+            .encode_open_metrics(&NodeStats { unreplicated: Some(7), ..NodeStats::default() });
         assert!(text.contains("\nkvs_unreplicated_writes 7.0\n"), "{text}");
         assert!(text.starts_with("# HELP kvs_http_connections "), "{text}");
         assert_eq!(text.matches("# EOF\n").count(), 1);
         assert!(text.ends_with("# EOF\n"));
-        let text = metrics.text_with(&NodeStats::default());
+        let text = metrics.encode_open_metrics(&NodeStats::default());
         assert!(!text.contains("kvs_unreplicated_writes"), "{text}");
     }
 }

@@ -175,8 +175,8 @@ impl<'a> NodeStatus<'a> {
         self.ops.node.quorum.update_metrics();
         let stats = self.stats().await;
         Ok(match format {
-            MetricsFormat::Prometheus => self.ops.metrics().plain_with(&stats),
-            MetricsFormat::OpenMetrics => self.ops.metrics().text_with(&stats),
+            MetricsFormat::Prometheus => self.ops.metrics().encode_prometheus(&stats),
+            MetricsFormat::OpenMetrics => self.ops.metrics().encode_open_metrics(&stats),
         })
     }
 

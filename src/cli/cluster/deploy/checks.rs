@@ -119,7 +119,8 @@ impl<'a> Host<'a> {
     /// Returns the name in its certificate, if that is not its name in the inventory.
     pub(super) fn other_name(&self) -> Option<String> {
         let names = certificate::describe(self.files().get("node.pem")?).ok()?.names;
-        let is_renamed = !certificate::carries(&names, &self.node.name) && self.is_installed();
+        let is_renamed =
+            !certificate::contains_name(&names, &self.node.name) && self.is_installed();
         names.into_iter().next().filter(|_| is_renamed)
     }
 

@@ -23,7 +23,7 @@ use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE};
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::system::GossipKey;
 use kvs_runtime::certificate::files::provider;
-use kvs_runtime::certificate::{self, authority_end};
+use kvs_runtime::certificate::{self, ca_expiry};
 use kvs_runtime::clock::{Clock, unix_time};
 
 const CA: &str = "ca.pem";
@@ -137,7 +137,7 @@ impl Keys {
     pub(crate) fn old_names(&self, node: &Node, shared: &[String]) -> Vec<String> {
         let wanted = [node.hosts(shared), vec![node.name.clone()]].concat();
         let mut names = hosts_in(self.text(&format!("{}.pem", node.name)));
-        names.retain(|name| !certificate::carries(&wanted, name));
+        names.retain(|name| !certificate::contains_name(&wanted, name));
         names
     }
 
@@ -259,7 +259,7 @@ impl Keys {
         let (own, rest) = chain.split_first()?;
         verifier.build().ok()?.verify_client_cert(own, rest, unix_time(clock.now())).ok()?;
         let (_, end) = certificate::validity(own).ok()?;
-        let ends_with_ca = authority_end(&chain, &ders(self.text(CA)))? <= end;
+        let ends_with_ca = ca_expiry(&chain, &ders(self.text(CA)))? <= end;
         Some(ends_with_ca || end.since(clock.now()) >= RENEW_BEFORE)
     }
 

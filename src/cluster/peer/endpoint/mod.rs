@@ -31,7 +31,7 @@ use crate::peer::site::{AnsweringSocket, SITE_CONNECTIONS_MAX, SiteListener, is_
 use kvs_core::model::member::Connected;
 use kvs_core::model::{CaHash, Member};
 use kvs_core::proto::secret::{PeerKey, Side};
-use kvs_runtime::certificate::renewal::{CertificateView, Renewal};
+use kvs_runtime::certificate::renewal::{CertificateReloader, CertificateView};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config;
 use kvs_runtime::net;
@@ -51,7 +51,7 @@ const EXPIRY_POLL: Duration = Duration::from_secs(2);
 /// the [`Endpoint`].
 pub struct Bound {
     tls: Tls,
-    certificates: Option<Renewal<Tls>>,
+    certificates: Option<CertificateReloader<Tls>>,
     socket: UdpSocket,
     address: SocketAddr,
 }
@@ -72,7 +72,7 @@ impl Bound {
     /// files.
     #[must_use]
     pub fn certificates(&self) -> Option<CertificateView> {
-        self.certificates.as_ref().map(Renewal::view)
+        self.certificates.as_ref().map(CertificateReloader::view)
     }
 
     fn with_tls(tls: Tls, listen: SocketAddr) -> Result<Self, String> {
@@ -106,7 +106,7 @@ pub struct Endpoint {
     outgoing: OnceLock<quinn::Endpoint>,
     client: Mutex<quinn::ClientConfig>,
     /// Taken by [`Endpoint::run`].
-    certificates: Mutex<Option<Renewal<Tls>>>,
+    certificates: Mutex<Option<CertificateReloader<Tls>>>,
     shared: Arc<EndpointShared>,
     handshakes: Handshakes,
     sites: Arc<SiteListener>,
@@ -253,7 +253,7 @@ impl Endpoint {
         let certificates = self.certificates.lock().take();
         let Some(mut certificates) = certificates else { return std::future::pending().await };
         loop {
-            let tls = certificates.renewed(&self.shared.metrics).await;
+            let tls = certificates.next_reload(&self.shared.metrics).await;
             self.renew(tls);
         }
     }

@@ -152,7 +152,7 @@ impl Prober {
 /// Opens a connected socket, which unlike others is told when a port is closed.
 fn open(to: SocketAddr) -> io::Result<UdpSocket> {
     let socket = net::bind_outgoing()?;
-    socket.connect(net::as_seen_by(socket.local_addr()?, to))?;
+    socket.connect(net::to_family_of(socket.local_addr()?, to))?;
     socket.set_nonblocking(true)?;
     UdpSocket::from_std(socket)
 }

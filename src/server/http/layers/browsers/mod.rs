@@ -19,7 +19,7 @@ use axum::response::Response;
 use crate::ops::Error;
 use kvs_client::api::code::Code;
 use kvs_runtime::config::Config;
-use kvs_runtime::config::web::{WebHost, WebOrigin, host_entry};
+use kvs_runtime::config::web::{WebHost, WebOrigin, parse_allowed_host};
 
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const SEC_FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
@@ -64,7 +64,7 @@ impl OriginPolicy {
             loopback,
             open: auth.keys_dir.is_none(),
             anonymous: anonymous && http.tls.cert.is_none(),
-            hosts: hosts.iter().filter_map(|text| host_entry(text.trim())).collect(),
+            hosts: hosts.iter().filter_map(|text| parse_allowed_host(text.trim())).collect(),
             origins: http.origins.iter().filter_map(|text| WebOrigin::parse(text)).collect(),
         }
     }
@@ -163,7 +163,7 @@ impl OriginPolicy {
             Err(()) => None,
         };
         self.allowed_origin(headers).is_some()
-            || origin.zip(host).is_some_and(|(origin, host)| origin.is_at(host))
+            || origin.zip(host).is_some_and(|(origin, host)| origin.matches_host(host))
     }
 
     /// Returns the `Origin` header if `http.origins` lists it.

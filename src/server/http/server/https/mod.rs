@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::activity::ConnectionActivity;
 use super::socket::{STOP_GRACE, Transport, Wire};
 use kvs_runtime::certificate::files::{CertifiedFiles, provider, unusable};
-use kvs_runtime::certificate::renewal::{ListenerFiles, Loaded, Renewal};
+use kvs_runtime::certificate::renewal::{CertificateReloader, ListenerFiles, Loaded};
 use kvs_runtime::certificate::{CertificateError, FileFindings};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
@@ -47,7 +47,7 @@ impl Https {
     pub fn open(
         config: &Config,
         clock: &Clock,
-    ) -> Result<Option<(Self, Renewal<ServerConfig>)>, CertificateError> {
+    ) -> Result<Option<(Self, CertificateReloader<ServerConfig>)>, CertificateError> {
         let tls = &config.http.tls;
         let name = config.node.name.clone();
         let Some((cert, key)) = tls.cert.clone().zip(tls.key.clone()) else { return Ok(None) };
@@ -55,22 +55,22 @@ impl Https {
             door: "http",
             cert: cert.clone(),
             others: vec![key.clone()],
-            harm: "clients will refuse to connect",
+            consequence: "clients will refuse to connect",
             name: name.clone(),
         };
         let load = move || load(&CertifiedFiles { cert: &cert, key: &key, name: &name });
-        let (config, renewal) = Renewal::open(files, clock, load)?;
+        let (config, renewal) = CertificateReloader::open(files, clock, load)?;
         Ok(Some((Self(watch::Sender::new(Arc::new(config))), renewal)))
     }
 
     /// Reloads the certificate whenever its files change, until `stop` is cancelled.
     pub async fn run_cert_reload(
         self,
-        mut renewal: Renewal<ServerConfig>,
+        mut renewal: CertificateReloader<ServerConfig>,
         metrics: Arc<Metrics>,
         stop: CancellationToken,
     ) {
-        while let Some(config) = stop.run_until_cancelled(renewal.renewed(&metrics)).await {
+        while let Some(config) = stop.run_until_cancelled(renewal.next_reload(&metrics)).await {
             self.0.send_replace(Arc::new(config));
         }
     }
@@ -130,7 +130,7 @@ fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<ServerConfig>, CertificateE
     let chain = files.chain()?;
     let key = files.private_key()?;
     files.warn_if_readable();
-    files.certified(&chain, &key)?;
+    files.certified_key(&chain, &key)?;
     let Some(own) = chain.first() else { unreachable!("a chain has at least one certificate") };
     let validity = files.validity(own)?;
     let failed = |e: rustls::Error| unusable(files.cert, format!("cannot be used: {e}"));
@@ -141,7 +141,7 @@ fn load(files: &CertifiedFiles<'_>) -> Result<Loaded<ServerConfig>, CertificateE
         .with_single_cert(chain, key)
         .map_err(failed)?;
     config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).into();
-    Ok(Loaded { tls: config, validity, authorities: Vec::new(), authority_end: None })
+    Ok(Loaded { tls: config, validity, authorities: Vec::new(), ca_expiry: None })
 }
 
 /// Lists every problem with the HTTPS certificate and key of the node `name`.
@@ -153,11 +153,11 @@ pub fn check_https_files(cert: &Path, key: &Path, name: &str, clock: &Clock) -> 
     let private_key = found.take(files.private_key());
     found.check_mode(key);
     if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
-        found.take(files.check_time(own, clock));
-        found.check_end(cert, own, &files.make_node(), clock);
+        found.take(files.check_validity(own, clock));
+        found.check_expiry(cert, own, &files.creation_advice(), clock);
     }
     if let Some((chain, private_key)) = chain.zip(private_key) {
-        found.take(files.certified(&chain, &private_key));
+        found.take(files.certified_key(&chain, &private_key));
     }
     found
 }
