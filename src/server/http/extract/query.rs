@@ -2,6 +2,9 @@
 //!
 //! Unknown and repeated parameters are rejected. `name=` counts as absent, so that a loop can start
 //! with an empty cursor. The doc comments on parameters appear in the API description.
+//!
+//! `serde_urlencoded` accepts `%zz`, and replaces invalid UTF-8, which would turn a mistyped cursor
+//! into another key. Checking for those and for the rules above takes as much code as it would save.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -10,7 +13,8 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use schemars::JsonSchema;
-use serde::de::{self, DeserializeOwned, DeserializeSeed, IntoDeserializer, MapAccess, Visitor};
+use serde::de::value::MapDeserializer;
+use serde::de::{self, DeserializeOwned, IntoDeserializer, Visitor};
 use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 
 use super::path::unescape;
@@ -118,7 +122,7 @@ impl TryFrom<String> for Ttl {
 
     fn try_from(text: String) -> Result<Self, String> {
         let or = "`keep` to keep the current expiry; a value without `ttl` does not expire";
-        lifetime(&text, ("keep", Lifetime::Keep), or).map(Self)
+        parse_lifetime(&text, ("keep", Lifetime::Keep), or).map(Self)
     }
 }
 
@@ -133,7 +137,7 @@ impl TryFrom<String> for PatchTtl {
 
     fn try_from(text: String) -> Result<Self, String> {
         let or = "omit `ttl` to keep the current expiry";
-        lifetime(&text, ("keep", Lifetime::Keep), or).map(Some).map(Self)
+        parse_lifetime(&text, ("keep", Lifetime::Keep), or).map(Some).map(Self)
     }
 }
 
@@ -148,12 +152,16 @@ impl TryFrom<String> for TouchTtl {
 
     fn try_from(text: String) -> Result<Self, String> {
         let or = "`none` for a value that does not expire";
-        lifetime(&text, ("none", Lifetime::Unbounded), or).map(Some).map(Self)
+        parse_lifetime(&text, ("none", Lifetime::Unbounded), or).map(Some).map(Self)
     }
 }
 
 /// Parses a duration, or a word with a special meaning. `or` ends the error message.
-fn lifetime(text: &str, (word, meaning): (&str, Lifetime), or: &str) -> Result<Lifetime, String> {
+fn parse_lifetime(
+    text: &str,
+    (word, meaning): (&str, Lifetime),
+    or: &str,
+) -> Result<Lifetime, String> {
     if text == word {
         return Ok(meaning);
     }
@@ -167,7 +175,7 @@ pub(super) fn find_wait(query: &str) -> Option<Duration> {
 }
 
 /// Returns the code for an invalid value of the parameter `name`.
-fn code_of(name: &str) -> Code {
+fn error_code_for(name: &str) -> Code {
     match name {
         "ttl" | "wait" => Code::BadDuration,
         "after" | "since" => Code::BadCursor,
@@ -209,7 +217,11 @@ impl<'de> Deserializer<'de> for Query<'_> {
             }
             given.push(Parameter { name, value });
         }
-        visitor.visit_map(Parameters(given))
+        // An invalid value stops the visitor, so the error is about the last parameter that it took.
+        let mut last = "";
+        let pairs = given.into_iter().map(|it| (it.name, it)).inspect(|(name, _)| last = name);
+        let parsed = visitor.visit_map(MapDeserializer::new(pairs));
+        parsed.map_err(|error| Error { code: error_code_for(last), ..error })
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
@@ -222,29 +234,17 @@ impl<'de> Deserializer<'de> for Query<'_> {
     }
 }
 
-/// The parameters that have not been visited yet.
-struct Parameters<'a>(Vec<Parameter<'a>>);
-
-impl<'de> MapAccess<'de> for Parameters<'_> {
-    type Error = Error;
-
-    fn next_key_seed<K: DeserializeSeed<'de>>(
-        &mut self,
-        seed: K,
-    ) -> Result<Option<K::Value>, Error> {
-        self.0.last().map(|next| seed.deserialize(next.name.into_deserializer())).transpose()
-    }
-
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Error> {
-        let parameter = self.0.pop().ok_or_else(|| Error::internal("no parameter is left"))?;
-        let code = code_of(parameter.name);
-        seed.deserialize(parameter).map_err(|error| Error { code, ..error })
-    }
-}
-
 struct Parameter<'a> {
     name: &'static str,
     value: Cow<'a, str>,
+}
+
+impl IntoDeserializer<'_, Error> for Parameter<'_> {
+    type Deserializer = Self;
+
+    fn into_deserializer(self) -> Self {
+        self
+    }
 }
 
 impl<'de> Deserializer<'de> for Parameter<'_> {
@@ -314,7 +314,8 @@ mod tests {
         let code = |query| Example::deserialize(Query(query)).err().map(|error| error.code);
         assert_eq!(code(""), None);
         assert_eq!([code("c=1"), code("c=")], [Some(Code::UnknownField); 2]);
-        assert_eq!(code("wait=1w"), Some(Code::BadDuration));
+        assert_eq!(code("a=1&wait=1w&b=2"), Some(Code::BadDuration));
+        assert_eq!(code("wait=1s&limit=x"), Some(Code::BadRequest));
         let broken = ["a=1&a=2", "a=1&%61=2", "a=%", "%f=1", "a=%ff", "flag", "flag=1"];
         let limits = ["limit", "limit=0", "limit=1001", "limit=x", "limit=%2B1"];
         for bad in broken.into_iter().chain(limits) {
