@@ -80,14 +80,19 @@ async fn an_early_rejection_of_a_large_body_is_read_and_ends_the_connection() {
 }
 
 #[tokio::test]
-async fn malformed_http_gets_a_problem_document_even_after_a_valid_request() {
+async fn a_malformed_head_is_rejected_even_after_a_valid_request() {
     let node = Testbed::alone().node("n1", &[]).await;
-    for bad in ["garbage\r\n\r\n", "GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n"] {
+    // The client is still sending when the node rejects this, and must get the response anyway.
+    let large = format!("GET / HTTP/1.1\r\nA: {}\r\n\r\n", "a".repeat(8 << 20));
+    let no_length = "GET / HTTP/1.1\r\nContent-Length: x\r\n\r\n";
+    for (bad, status) in [("garbage\r\n\r\n", 400), (no_length, 400), (&large, 431)] {
         let mut stream = connect(&node).await;
         raw::ask_on(&mut stream, &raw::kept("GET", "/health/live", &[], "")).await.expect(200);
-        let answer = raw::ask_on(&mut stream, bad).await.refused(400, "bad_request");
-        assert!(says_close(&answer) && answer.header("kvs-node").is_some(), "{:?}", answer.headers);
+        let answer = raw::ask_on(&mut stream, bad).await.expect(status);
+        assert!(says_close(&answer), "{:?}", answer.headers);
+        assert_eq!(raw::read_to_end(&mut stream).await, (Vec::new(), false));
     }
+    assert_eq!(node.client.metric("kvs_http_bad_connections_total", &[]).await, 3);
     // A framing error also closes the connection.
     let mut stream = connect(&node).await;
     let chunks =
@@ -100,8 +105,9 @@ async fn clients_that_ask_for_http_2_are_rejected_or_answered_in_http_1_1() {
     let node = Testbed::alone().node("n1", &[]).await;
     // The HTTP/2 preface and an empty SETTINGS frame.
     let preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-    let answer = raw::exchange(node.http, preface.as_bytes()).await.refused(400, "bad_request");
-    assert!(says_close(&answer), "{:?}", answer.headers);
+    let mut stream = connect(&node).await;
+    stream.write_all(preface.as_bytes()).await.expect("it takes it");
+    assert_eq!(raw::read_to_end(&mut stream).await, (Vec::new(), false));
     let upgrade =
         ["Connection: Upgrade, HTTP2-Settings", "Upgrade: h2c", "HTTP2-Settings: AAMAAABk"];
     let request = raw::kept("GET", "/health/live", &upgrade, "");
@@ -122,7 +128,7 @@ async fn a_body_with_a_content_encoding_is_rejected() {
     }
     for coding in ["gzip", "chunked, gzip"] {
         let head = raw::head("PUT", "/kv/a", &[&format!("Transfer-Encoding: {coding}")]);
-        raw::exchange(node.http, head.as_bytes()).await.refused(400, "bad_request");
+        raw::exchange(node.http, head.as_bytes()).await.expect(400);
     }
     node.client.send(Method::PUT, "/kv/a", &[("content-encoding", "gzip")], "x").await.expect(415);
     node.client.get("/kv/a").await.refused(404, "key_not_found");

@@ -209,8 +209,7 @@ async fn every_response_names_the_node_and_the_request() {
         (200, client.get("/health/live").await),
         (200, client.get("/health/ready").await),
         (200, client.get("/health/readable").await),
-        (400, raw::exchange(node.http, b"garbage\r\n\r\n").await),
-        (400, raw::exchange(node.http, b"GET / HTTP/3.9\r\n\r\n").await),
+        (400, raw::exchange(node.http, b"GET / HTTP/1.1\r\nConnection: close\r\n\r\n").await),
     ];
     let mut ids = Vec::new();
     for (status, answer) in answers {

@@ -69,7 +69,33 @@ async fn a_disconnect_cancels_a_waiting_request() {
         stream.get_mut().1.send_close_notify();
         stream.flush().await.unwrap();
         waiting(0).await;
+        let mut bytes = Vec::new();
+        stream.read_to_end(&mut bytes).await.unwrap();
+        raw::parse(&bytes).refused(400, "bad_request");
+        // A client that crashes sends no alert.
+        let mut stream = connect(&testbed, &node, version, &[]).await;
+        stream.write_all(request.as_bytes()).await.unwrap();
+        waiting(1).await;
+        drop(stream);
+        waiting(0).await;
     }
+}
+
+#[tokio::test]
+async fn a_request_that_arrives_during_a_wait_is_answered_after_it() {
+    let testbed = Testbed::alone().secure();
+    let node = testbed.node("n1", &[]).await;
+    let mut stream = connect(&testbed, &node, &TLS13, &[]).await;
+    stream.write_all(raw::kept("GET", "/kv/a?wait=5m", &[], "").as_bytes()).await.unwrap();
+    eventually(SOON, "the request waits", async || {
+        ensure(node.client.metric("kvs_http_waiting", &[]).await == 1, String::new)
+    })
+    .await;
+    stream.write_all(raw::head("GET", "/kv/a", &[]).as_bytes()).await.unwrap();
+    node.client.put("/kv/a", "x").await.expect(201);
+    let mut responses = String::new();
+    stream.read_to_string(&mut responses).await.unwrap();
+    assert_eq!(responses.matches("HTTP/1.1 200").count(), 2, "{responses}");
 }
 
 #[tokio::test]

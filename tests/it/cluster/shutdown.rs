@@ -16,8 +16,11 @@ async fn requests_under_way_are_answered_and_new_ones_rejected() {
     slow.write_all(b"12345").await.expect("it takes it");
     let mut waiting = TcpStream::connect(node.http).await.expect("a connection");
     raw::ask_on(&mut waiting, &raw::kept("GET", "/health/live", &[], "")).await.expect(200);
+    let mut half = TcpStream::connect(node.http).await.expect("a connection");
+    half.write_all(b"GET /kv/a HTTP/1.1\r\nHo").await.expect("it takes it");
     node.signal("TERM");
     node.logs(&["stopping"]).await;
+    raw::parse(&raw::read_all(&mut half).await).refused(503, "shutting_down");
     // The node closes the idle connection.
     assert!(raw::read_all(&mut waiting).await.is_empty());
     eventually(SOON, "new connections are refused", async || {

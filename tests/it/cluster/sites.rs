@@ -46,6 +46,24 @@ async fn rejoin(mut site: Node, join: &str) -> Node {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn a_site_syncs_through_a_tunnel_with_and_without_tls() {
+    for testbed in [Testbed::clustered(), Testbed::clustered().secure()] {
+        let mut hub = testbed.node("n1", &[]).await;
+        let (url, ca) = (hub.url(), testbed.file("ca.pem"));
+        let add = ["--ca", &ca, "site", "add", "van", "--write", "van", "--hub", url];
+        let van = site::place("van", on(&hub, &add).expect(0).text().trim()).start().await;
+        van.serves().await;
+        let value = noise(1 << 20, 1);
+        van.client.put("/kv/van/a", value.clone()).await.expect(201);
+        site::settled(&van).await;
+        assert_eq!(hub.client.get("/kv/van/a").await.expect(200).body, value);
+        hub.stop().await;
+        assert!(!hub.log().contains("closing connections whose"), "the tunnel delays no stop");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn a_site_is_added_rekeyed_removed_and_replaced() {
     let mut cluster = Testbed::clustered().set("audit.enabled", true).cluster(2).await;
     let [hub, other] = &mut cluster.nodes[..] else { unreachable!() };

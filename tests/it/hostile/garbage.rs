@@ -121,9 +121,7 @@ async fn random_bytes_on_the_http_port_are_answered_or_dropped() {
         &format!("GET / HTTP/1.1\r\n{}\r\n", "a: b\r\n".repeat(1000)),
     ] {
         let answer = raw::exchange(node.http, bad.as_bytes()).await;
-        let code = answer.code();
-        assert!((400..500).contains(&answer.status), "{bad:.60}: {}", answer.status);
-        answer.refused(400, &code);
+        assert!([400, 414, 431].contains(&answer.status), "{bad:.60}: {}", answer.status);
     }
     // Request smuggling: chunked encoding wins, and trailing bytes must not become a request.
     let smuggled = "PUT /kv/half HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\

@@ -36,7 +36,8 @@ const ABOUT: &str = "Members have a full copy of the data, and sites have their 
     Every node serves requests \
     locally, except that a majority of the voters decides the keys under `strong/`. Each \
     response includes `Kvs-Node`, the id of the node that served it, and `X-Request-Id`, which \
-    identifies the request in the log. Key segments are separated by `/`, which \
+    identifies the request in the log. The exception is a request that is not valid HTTP, which \
+    gets an empty 400, 414 or 431 response. Key segments are separated by `/`, which \
     clients may escape as `%2F`.";
 
 /// Stands for the content type of a stored value.

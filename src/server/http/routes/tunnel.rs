@@ -14,27 +14,29 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse as _, Response};
 
 use crate::http::extract::{NoParams, Params, author};
+use crate::http::server::Upgrade;
 use crate::ops::{Error, Ops, websocket_accept};
 use kvs_client::api::code::Code;
 
 const NO_UPGRADE: &str = "this route is a WebSocket for sites; a proxy in between must pass on the \
-                          Upgrade and Connection headers";
+                          Upgrade and Connection headers, and use HTTP/1.1";
 const NO_HUB: &str = "this node cannot be a hub, because it is not a member of a cluster";
 const BUSY: Error = Error::fixed(Code::Overloaded, "too many sites are connecting; try again");
 
 pub(in crate::http) async fn open(
     State(ops): State<Arc<Ops>>,
     _: Params<NoParams>,
-    Parts { method, headers, extensions, .. }: Parts,
+    Parts { method, headers, mut extensions, .. }: Parts,
 ) -> Result<Response, Error> {
     let upgrade =
         headers.get(UPGRADE).filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
     let key = upgrade.and(headers.get(SEC_WEBSOCKET_KEY)).ok_or_else(|| Error::bad(NO_UPGRADE))?;
+    let on_upgrade = extensions.remove().ok_or_else(|| Error::bad(NO_UPGRADE))?;
     let listener = ops.site_listener().ok_or_else(|| Error::bad(NO_HUB))?;
     let address = author(&ops, &method, &headers, &extensions).address;
     let tunnel = listener.tunnel(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into())).ok_or(BUSY)?;
     let accept = websocket_accept(key.as_bytes());
     let headers = [(UPGRADE, "websocket"), (SEC_WEBSOCKET_ACCEPT, &accept)];
-    // The server hands the connection to the tunnel once it has sent this response.
-    Ok((StatusCode::SWITCHING_PROTOCOLS, headers, Extension(Arc::new(tunnel))).into_response())
+    let upgrade = Extension(Arc::new(Upgrade { on_upgrade, tunnel }));
+    Ok((StatusCode::SWITCHING_PROTOCOLS, headers, upgrade).into_response())
 }

@@ -8,10 +8,11 @@ use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::activity::{Activity, ConnectionActivity};
+use super::state::{ConnectionState, Phase, Status};
 use crate::ops::Error;
 use kvs_client::api::code::Code;
 use kvs_core::model::client_network;
@@ -22,6 +23,8 @@ use kvs_runtime::telemetry::Metrics;
 /// Surplus connections allowed on top of `limits.connections_max`.
 pub(crate) const SURPLUS_MAX: usize = 64;
 const SURPLUS_PER_ADDRESS_MAX: usize = 16;
+/// How long a client may spend on a request head before it can be evicted.
+const HEAD_WAIT_MIN: Duration = Duration::from_secs(1);
 
 pub(in crate::http) const TOO_MANY_CONNECTIONS: Error = Error::fixed(
     Code::Overloaded,
@@ -36,14 +39,14 @@ pub(super) struct OpenConnections {
     clock: Clock,
     metrics: Arc<Metrics>,
     next_id: AtomicU64,
-    open: Mutex<HashMap<u64, Arc<ConnectionActivity>>>,
+    open: Mutex<HashMap<u64, Arc<ConnectionState>>>,
 }
 
 /// Keeps a connection registered until dropped.
 pub(super) struct ConnectionSlot {
     connections: Arc<OpenConnections>,
     id: u64,
-    pub(super) conn: Arc<ConnectionActivity>,
+    pub(super) conn: Arc<ConnectionState>,
 }
 
 impl OpenConnections {
@@ -69,19 +72,19 @@ impl OpenConnections {
     }
 
     /// Registers a connection. Returns `None` if its address already has too many surplus ones.
-    pub(super) fn enter(self: &Arc<Self>, peer: IpAddr) -> Option<ConnectionSlot> {
+    pub(super) fn register(self: &Arc<Self>, peer: IpAddr) -> Option<ConnectionSlot> {
         let mut open = self.open.lock();
         let network = self.proxies.limited_network(peer);
-        let is_own = |conn: &ConnectionActivity| Some(client_network(conn.peer)) == network;
+        let is_own = |conn: &ConnectionState| Some(client_network(conn.peer)) == network;
         // Check the address limit first, so a greedy client cannot evict anyone else.
         let fits = (network.is_none() || make_room(&open, self.per_address_max, is_own))
             && make_room(&open, self.max, |_| true);
-        let surplus = open.values().filter(|conn| conn.is_surplus() && is_own(conn));
+        let surplus = open.values().filter(|conn| conn.is_surplus && is_own(conn));
         if !fits && surplus.count() >= SURPLUS_PER_ADDRESS_MAX {
             self.metrics.http_bad_connections.inc();
             return None;
         }
-        let conn = Arc::new(ConnectionActivity::new(self.clock.clone(), peer, !fits));
+        let conn = Arc::new(ConnectionState::new(self.clock.clone(), peer, !fits));
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         open.insert(id, Arc::clone(&conn));
         self.metrics.http_connections.inc();
@@ -91,39 +94,50 @@ impl OpenConnections {
     /// Tries to evict one connection, for example to free a file descriptor.
     pub(super) fn make_room(&self) {
         let open = self.open.lock();
-        make_room(&open, open.values().filter(|conn| !conn.is_surplus()).count(), |_| true);
+        make_room(&open, open.values().filter(|conn| !conn.is_surplus).count(), |_| true);
     }
 }
 
 /// Returns whether `group` has room for another connection, evicting an idle one if necessary.
 /// Surplus connections do not count towards `max`, so closing one frees nothing.
 fn make_room(
-    open: &HashMap<u64, Arc<ConnectionActivity>>,
+    open: &HashMap<u64, Arc<ConnectionState>>,
     max: usize,
-    group: impl Fn(&ConnectionActivity) -> bool,
+    group: impl Fn(&ConnectionState) -> bool,
 ) -> bool {
-    let served = || open.values().filter(|conn| !conn.is_surplus() && group(conn));
-    let leaving = served().filter(|conn| conn.activity() == Activity::Leaving);
+    let served = || open.values().filter(|conn| !conn.is_surplus && group(conn));
+    let evicted = served().filter(|conn| conn.status().is_evicted);
     // Skip the scan when the total is below the limit.
-    if open.len() < max || leaving.count() + max > served().count() {
+    if open.len() < max || evicted.count() + max > served().count() {
         return true;
     }
     // Retry, because the chosen connection may have just received a request.
     for _ in 0..3 {
-        let idle = served().filter(|conn| conn.activity() == Activity::Idle);
-        match idle.min_by_key(|conn| conn.since()) {
-            Some(longest) if longest.evict_idle() => return true,
+        match longest_in(Phase::Idle, served()) {
+            Some((conn, status)) if conn.evict(status) => return true,
             Some(_) => {}
             None => break,
         }
     }
     let all = open.values().filter(|conn| group(conn));
-    let slow = all.filter(|conn| conn.has_slow_head()).min_by_key(|conn| conn.since());
-    if let Some(slowest) = slow {
+    if let Some((conn, status)) = longest_in(Phase::ReadingHead, all)
+        && conn.clock.instant() - status.since >= HEAD_WAIT_MIN
+    {
         // Too late for this connection, but it frees a slot for the next.
-        slowest.evict_slow();
+        conn.evict(status);
     }
     false
+}
+
+/// Returns the connection that has been in `phase` longest, among those not yet evicted.
+fn longest_in<'a>(
+    phase: Phase,
+    connections: impl Iterator<Item = &'a Arc<ConnectionState>>,
+) -> Option<(&'a Arc<ConnectionState>, Status)> {
+    connections
+        .map(|conn| (conn, conn.status()))
+        .filter(|(_, status)| status.phase == phase && !status.is_evicted)
+        .min_by_key(|(_, status)| status.since)
 }
 
 impl Drop for ConnectionSlot {
@@ -146,26 +160,29 @@ mod tests {
         OpenConnections::new(&config, Clock::system(), Metrics::new())
     }
 
-    fn enter(connections: &Arc<OpenConnections>) -> ConnectionSlot {
-        connections.enter(HERE).expect("loopback has no limit of its own")
+    fn register(connections: &Arc<OpenConnections>) -> ConnectionSlot {
+        connections.register(HERE).expect("loopback has no limit of its own")
+    }
+
+    fn is_evicted(slot: &ConnectionSlot) -> bool {
+        slot.conn.status().is_evicted
     }
 
     #[tokio::test(start_paused = true)]
     async fn one_address_takes_its_share_and_no_more() {
         let connections = connections(100);
-        let from = |address: &str| connections.enter(address.parse().unwrap());
+        let from = |address: &str| connections.register(address.parse().unwrap());
         let first = from("2001:db8::1").unwrap();
         let second = from("2001:db8::2").unwrap();
-        second.conn.begin();
-        assert!(!from("2001:db8::3").unwrap().conn.is_surplus());
-        assert_eq!(first.conn.activity(), Activity::Leaving, "its own idle one makes room");
-        first.conn.cancel_eviction();
-        first.conn.begin();
+        second.conn.on_request();
+        assert!(!from("2001:db8::3").unwrap().conn.is_surplus);
+        assert!(is_evicted(&first), "its own idle one makes room");
+        first.conn.on_request();
         let surplus: Vec<_> = std::iter::repeat_with(|| from("2001:db8::4")).take(20).collect();
-        assert!(surplus.iter().flatten().all(|slot| slot.conn.is_surplus()));
+        assert!(surplus.iter().flatten().all(|slot| slot.conn.is_surplus));
         assert_eq!(surplus.iter().flatten().count(), SURPLUS_PER_ADDRESS_MAX);
         for other in ["2001:db8:0:1::1", "192.0.2.1", "127.0.0.1"] {
-            assert!(!from(other).unwrap().conn.is_surplus(), "{other}");
+            assert!(!from(other).unwrap().conn.is_surplus, "{other}");
         }
     }
 
@@ -174,61 +191,57 @@ mod tests {
         let connections = connections(3);
         let mut slots = Vec::new();
         for _ in 0..3 {
-            tokio::time::advance(std::time::Duration::from_secs(1)).await;
-            slots.push(enter(&connections));
+            tokio::time::advance(Duration::from_secs(1)).await;
+            slots.push(register(&connections));
         }
-        slots[0].conn.begin();
-        tokio::time::advance(std::time::Duration::from_secs(1)).await;
-        let fourth = enter(&connections);
-        assert!(!fourth.conn.is_surplus());
-        let activities: Vec<_> = slots.iter().map(|slot| slot.conn.activity()).collect();
-        assert_eq!(activities, [Activity::Handling, Activity::Leaving, Activity::Idle]);
+        slots[0].conn.on_request();
+        tokio::time::advance(Duration::from_secs(1)).await;
+        let fourth = register(&connections);
+        assert!(!fourth.conn.is_surplus);
+        assert_eq!(slots.iter().map(is_evicted).collect::<Vec<_>>(), [false, true, false]);
         drop(slots.remove(1));
-        let fifth = enter(&connections);
-        assert!(!fifth.conn.is_surplus());
-        assert_eq!(slots[1].conn.activity(), Activity::Leaving);
+        let fifth = register(&connections);
+        assert!(!fifth.conn.is_surplus);
+        assert!(is_evicted(&slots[1]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_connection_is_surplus_while_all_are_busy() {
         let connections = connections(2);
-        let slots = [enter(&connections), enter(&connections)];
+        let slots = [register(&connections), register(&connections)];
         for slot in &slots {
-            slot.conn.begin();
+            slot.conn.on_request();
         }
-        assert!(enter(&connections).conn.is_surplus());
+        assert!(register(&connections).conn.is_surplus);
         // An idle surplus connection is not evicted and does not free a slot.
-        let answered = enter(&connections);
-        assert_eq!(answered.conn.activity(), Activity::Idle);
-        assert!(enter(&connections).conn.is_surplus());
-        assert_eq!(answered.conn.activity(), Activity::Idle);
+        let answered = register(&connections);
+        assert!(!is_evicted(&answered));
+        assert!(register(&connections).conn.is_surplus);
+        assert!(!is_evicted(&answered));
         drop((slots, answered));
-        assert!(!enter(&connections).conn.is_surplus());
+        assert!(!register(&connections).conn.is_surplus);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_head_that_is_slow_ends_and_a_fresh_one_does_not() {
         let connections = connections(1);
-        let slot = enter(&connections);
+        let slot = register(&connections);
         slot.conn.on_read();
-        assert!(enter(&connections).conn.is_surplus());
-        assert!(futures_util::poll!(std::pin::pin!(slot.conn.eviction())).is_pending());
-        tokio::time::advance(std::time::Duration::from_secs(2)).await;
-        assert!(enter(&connections).conn.is_surplus());
-        slot.conn.eviction().await;
+        assert!(register(&connections).conn.is_surplus);
+        assert!(!is_evicted(&slot));
+        tokio::time::advance(Duration::from_secs(2)).await;
+        assert!(register(&connections).conn.is_surplus);
+        assert!(is_evicted(&slot));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_that_came_first_keeps_its_connection() {
         let connections = connections(1);
-        let slot = enter(&connections);
-        let other = enter(&connections);
-        assert_eq!(slot.conn.activity(), Activity::Leaving);
-        slot.conn.cancel_eviction();
-        assert_eq!(slot.conn.activity(), Activity::Idle);
-        assert!(slot.conn.evict_idle());
+        let slot = register(&connections);
+        let idle = slot.conn.status();
+        let _other = register(&connections);
+        assert!(is_evicted(&slot));
         slot.conn.on_read();
-        assert_eq!(slot.conn.activity(), Activity::Head);
-        drop(other);
+        assert!(!is_evicted(&slot) && !slot.conn.evict(idle));
     }
 }

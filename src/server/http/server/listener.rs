@@ -26,14 +26,14 @@ use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 use tower::Service;
 
-use super::activity::{Activity, ConnectionActivity};
 use super::connections::{ConnectionSlot, OpenConnections, TOO_MANY_CONNECTIONS};
-use super::exchange::{CLOSE, Exchanges};
-use super::https::{self, Https};
+use super::https::Https;
+use super::service::{CLOSE, ConnectionService, Upgrade};
 use super::socket::{
-    DRAIN_WAIT, HEAD_BYTES_MAX, STOP_GRACE, Socket, Transport, Wire, close, prepare, shutdown_tls,
-    silence, write_last,
+    DRAIN_WAIT, HEAD_BYTES_MAX, STOP_GRACE, TimeoutStream, TrackedStream, lingering_close,
+    read_timeout, set_socket_options, shutdown_tls, write_final_response,
 };
+use super::state::{ConnectionState, Phase, has_pending_input};
 use crate::http::respond::{ProblemResponse, add_common_headers, uuid_header};
 use crate::ops::{Error, Ops};
 use kvs_client::api::code::Code;
@@ -52,13 +52,9 @@ const STOP_ACCEPT_WAIT: Duration = Duration::from_millis(20);
 /// How long to drain a connection that the node has no time or room for.
 const BRIEF_DRAIN: Duration = Duration::from_secs(1);
 /// The idle and header timeout for surplus connections.
-const SURPLUS_SILENCE: Duration = Duration::from_secs(5);
+const SURPLUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-const MALFORMED: &str = "this is not an HTTP/1.1 request, or its header is too large";
 const SPEAKS_HTTPS: &str = "this port speaks HTTPS; use a URL that begins with https://";
-/// TLS clients usually report this response as "wrong version number".
-const SPEAKS_HTTP: &str =
-    "this port speaks HTTP without TLS; use a URL that begins with http://, or set http.tls";
 
 /// Where connections arrive.
 pub(in crate::http) enum Listener {
@@ -116,7 +112,7 @@ impl Server {
         let mut tasks = JoinSet::new();
         let mut warned_at = None;
         let start = |tasks: &mut JoinSet<()>, (stream, peer): (TcpStream, IpAddr)| {
-            if let Some(slot) = open.enter(peer) {
+            if let Some(slot) = open.register(peer) {
                 tasks.spawn(Arc::clone(&server).serve_connection(stream, slot, service.clone()));
             }
         };
@@ -183,130 +179,133 @@ impl Server {
         S: Service<Request, Response = Response, Error = Infallible> + Clone,
     {
         let limits = &self.config.limits;
-        prepare(&stream, limits.request_timeout);
-        let keep_alive = format!("timeout={}", limits.idle_timeout.as_secs());
-        let exchanges = Exchanges {
-            service,
-            stream: Arc::new(stream),
-            conn: Arc::clone(&slot.conn),
-            keep_alive: keep_alive.try_into().unwrap_or(HeaderValue::from_static("timeout=1")),
-            // Checking a token takes its lock, so each connection gets its own.
-            stop: self.stop.child_token(),
-            tunnel: None.into(),
-        };
-        let Exchanges { stream, conn, stop, .. } = &exchanges;
-        let (_, head_max) = self.silence_max(conn);
-        let wire = Wire::new(Arc::clone(stream), Arc::clone(conn), head_max);
+        set_socket_options(&stream, limits.request_timeout);
+        let (stream, conn) = (Arc::new(stream), &slot.conn);
+        // Checking a token takes its lock, so each connection gets its own.
+        let stop = self.stop.child_token();
+        let (_, head_max) = self.read_timeouts(conn);
+        let tcp = TimeoutStream::new(Arc::clone(&stream), Arc::clone(conn), head_max);
         let transport = match &self.https {
-            Some(https) => https.begin(stream, wire, conn, head_max, stop).await,
-            None => Some(Either::Left(wire)),
+            Some(https) => https.accept(&stream, tcp, conn, head_max, &stop).await,
+            None => Some(Either::Left(tcp)),
         };
         let Some(transport) = transport else {
             // Give the client a chance to read the TLS alert.
-            return close(stream, Some(BRIEF_DRAIN)).await;
+            return lingering_close(&stream, Some(BRIEF_DRAIN)).await;
         };
         let lacks_tls = self.https.is_some() && matches!(transport, Either::Left(_));
-        let mut socket = Socket::new(transport, Arc::clone(conn));
-        let error = if lacks_tls {
-            Some(Error::bad(SPEAKS_HTTPS))
-        } else {
-            self.serve_requests(&mut socket, &exchanges).await
+        let io = TrackedStream { transport: Arc::new(transport.into()), conn: Arc::clone(conn) };
+        if lacks_tls {
+            return self.close_connection(io, &stream, Some(Error::bad(SPEAKS_HTTPS))).await;
+        }
+        let keep_alive = format!("timeout={}", limits.idle_timeout.as_secs());
+        let service = ConnectionService {
+            service,
+            transport: Arc::clone(&io.transport),
+            conn: Arc::clone(conn),
+            keep_alive: keep_alive.try_into().unwrap_or(HeaderValue::from_static("timeout=1")),
+            stop,
+            upgrade: None.into(),
         };
-        let tunnel = exchanges.tunnel.lock().take();
-        if let Some(tunnel) = tunnel
-            && error.is_none()
-            && !conn.is_busy()
+        let error = self.serve_requests(io.clone(), &stream, &service).await;
+        if let Some(Upgrade { on_upgrade, tunnel }) = service.upgrade.into_inner()
+            && let Ok(upgraded) = on_upgrade.await
         {
             // A busy connection is never evicted.
-            conn.begin();
+            conn.set_phase(Phase::Serving);
             // The box keeps the tasks of all other connections small.
-            stop.run_until_cancelled(Box::pin(tunnel.serve(socket.transport))).await;
-            return;
+            service.stop.run_until_cancelled(Box::pin(tunnel.serve(TokioIo::new(upgraded)))).await;
+            // The end of a tunnel truncates no response, so it needs no reset.
+            conn.set_phase(Phase::Idle);
+        } else {
+            self.close_connection(io, &stream, error).await;
         }
-        self.finish(socket.transport, stream, conn, error).await;
     }
 
     /// Serves requests until the connection should close. Returns the final error to send, if any.
     async fn serve_requests<S>(
         &self,
-        socket: &mut Socket,
-        exchanges: &Exchanges<S>,
+        io: TrackedStream,
+        stream: &TcpStream,
+        service: &ConnectionService<S>,
     ) -> Option<Error>
     where
         S: Service<Request, Response = Response, Error = Infallible> + Clone,
     {
-        let Exchanges { stream, conn, stop, .. } = exchanges;
-        let (idle_max, head_max) = self.silence_max(conn);
+        let ConnectionService { conn, stop, .. } = service;
+        let (idle_max, head_max) = self.read_timeouts(conn);
         let mut serving = pin!(async {
-            let mut http = http1::Builder::new()
+            let http = http1::Builder::new()
                 .max_buf_size(HEAD_BYTES_MAX)
                 // A client may close its sending side and still expect a response.
                 .half_close(true)
-                .serve_connection(TokioIo::new(socket), service_fn(|it| exchanges.respond(it)));
-            let is_malformed = (&mut http).await.is_err_and(|error| error.is_parse());
-            let is_tls = https::is_handshake(&http.into_parts().read_buf);
-            let detail = if is_tls { SPEAKS_HTTP } else { MALFORMED };
-            is_malformed.then(|| Error::bad(detail))
+                .serve_connection(TokioIo::new(io), service_fn(|it| service.respond(it)))
+                .with_upgrades();
+            // hyper answers a malformed head itself.
+            if http.await.is_err_and(|error| error.is_parse()) {
+                self.metrics.http_bad_connections.inc();
+                conn.abandon_input();
+            }
         });
         // Only a client that has started a request expects a response.
-        let interrupt = |error| if conn.activity() == Activity::Head { Some(error) } else { None };
+        let interrupt = |error| (conn.phase() == Phase::ReadingHead).then_some(error);
         tokio::select! {
             biased;
-            error = &mut serving => return error,
-            () = silence(conn, idle_max, head_max) => return interrupt(Error::REQUEST_TIMEOUT),
+            () = &mut serving => return None,
+            () = read_timeout(conn, idle_max, head_max) => return interrupt(Error::REQUEST_TIMEOUT),
             () = conn.evicted(stream) => return interrupt(TOO_MANY_CONNECTIONS),
             () = stop.cancelled() => {}
         }
         // The node is stopping. A request may already be on its way, so wait briefly for one.
+        // hyper's `graceful_shutdown` would close at once, and leave that request without an answer.
         tokio::select! {
             biased;
-            error = &mut serving => return error,
+            () = &mut serving => return None,
             () = until(|| conn.is_busy()) => {}
             () = sleep(STOP_GRACE) => return interrupt(Error::SHUTTING_DOWN),
         }
         // A request that has begun may store a write, so its client must get the response.
         tokio::select! {
             biased;
-            error = &mut serving => error,
+            () = &mut serving => None,
             () = until(|| !conn.is_busy()) => None,
         }
     }
 
     /// Sends the final `error`, if any, and closes the connection without losing a response.
-    async fn finish(
+    async fn close_connection(
         &self,
-        mut transport: Transport,
+        mut io: TrackedStream,
         stream: &TcpStream,
-        conn: &ConnectionActivity,
         error: Option<Error>,
     ) {
-        let has_failed = error.is_some();
-        if let Some(error) = error
-            && !conn.is_busy()
-        {
+        if io.conn.is_busy() {
+            // Dropping the transport resets the connection.
+            return;
+        }
+        if let Some(error) = error {
             if matches!(error.code, Code::BadRequest | Code::RequestTimeout) {
                 self.metrics.http_bad_connections.inc();
             }
-            write_last(&mut transport, &self.raw_response(error)).await;
+            io.conn.abandon_input();
+            write_final_response(&mut io, &self.raw_response(error)).await;
         }
-        if conn.is_mid_response() {
-            return;
-        }
-        shutdown_tls(&mut transport).await;
+        let TrackedStream { transport, conn } = &io;
+        shutdown_tls(transport).await;
         // Closing with unread input resets the connection, which discards responses in transit. A
         // client that was active until the node stopped may well be sending more.
-        let was_active = self.clock.instant() - conn.since() < STOP_GRACE;
-        let drain = if self.stop.is_cancelled() && (was_active || has_input(stream)) {
+        let was_active = self.clock.instant() - conn.status().since < STOP_GRACE;
+        let drain = if self.stop.is_cancelled() && (was_active || has_pending_input(stream)) {
             Some(BRIEF_DRAIN)
-        } else if has_failed || conn.has_unread_body() {
-            Some(if conn.is_surplus() { BRIEF_DRAIN } else { DRAIN_WAIT })
+        } else if conn.has_unread_input() {
+            Some(if conn.is_surplus { BRIEF_DRAIN } else { DRAIN_WAIT })
         } else {
             None
         };
-        close(stream, drain).await;
+        lingering_close(stream, drain).await;
     }
 
-    /// Serializes the response to a request that hyper has not parsed.
+    /// Serializes the response to a request whose head is incomplete, or that lacks TLS.
     fn raw_response(&self, error: Error) -> Vec<u8> {
         let rejection = ProblemResponse::from(error);
         let body = rejection.body();
@@ -323,15 +322,11 @@ impl Server {
     }
 
     /// Returns the idle timeout and the timeout for a request head.
-    fn silence_max(&self, conn: &ConnectionActivity) -> (Duration, Duration) {
+    fn read_timeouts(&self, conn: &ConnectionState) -> (Duration, Duration) {
         let idle = self.config.limits.idle_timeout + IDLE_GRACE;
         let head = self.config.limits.request_timeout;
-        if conn.is_surplus() { (SURPLUS_SILENCE, head.min(SURPLUS_SILENCE)) } else { (idle, head) }
+        if conn.is_surplus { (SURPLUS_TIMEOUT, head.min(SURPLUS_TIMEOUT)) } else { (idle, head) }
     }
-}
-
-fn has_input(stream: &TcpStream) -> bool {
-    matches!(stream.try_read(&mut [0]), Ok(1))
 }
 
 /// Completes when the connection reaches a state. The same task must poll the connection first.

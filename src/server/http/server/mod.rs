@@ -4,19 +4,19 @@
 //! when it closes a connection with unread input.
 //!
 //! - [`listener`] accepts connections and [`connections`] limits them.
-//! - [`exchange`] passes each request to the service, and [`activity`] tracks how far it has got.
+//! - [`service`] passes each request to the router, and [`state`] tracks how far it has got.
 //! - [`socket`] and [`https`] handle I/O and TLS.
 
-mod activity;
 mod connections;
-mod exchange;
 mod https;
 mod listener;
+mod service;
 mod socket;
+mod state;
 
 pub(crate) use connections::SURPLUS_MAX;
 pub(super) use connections::TOO_MANY_CONNECTIONS;
-pub(super) use exchange::ConnectionInfo;
 pub use https::{Https, check_https_files};
 pub(super) use listener::{Listener, Server};
+pub(super) use service::{ConnectionInfo, Upgrade};
 pub(super) use socket::BYTE_TIME;

@@ -1,10 +1,10 @@
 //! Socket I/O, timeouts and closing for a single connection.
 //!
-//! There are three layers: [`Wire`] wraps TCP and times out slow readers, TLS is optional, and
-//! [`Socket`] tracks activity. Connections are closed so that the client can still read the last
-//! response and can always detect a truncated one.
+//! There are three layers: [`TimeoutStream`] wraps TCP and times out slow readers, TLS is optional,
+//! and [`TrackedStream`] records reads and flushes. Connections are closed so that the client can
+//! still read the last response and can always detect a truncated one.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -12,14 +12,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
+use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
 
-use super::activity::{Activity, ConnectionActivity};
+use super::state::{ConnectionState, Phase, Status};
 use crate::ops::ClientConnection;
 
 /// The average time a client may take to send or read one byte (1,000 bytes per second).
@@ -39,9 +40,9 @@ pub(super) const HEAD_BYTES_MAX: usize = 64 << 10;
 /// so a client that uploads an oversized value before reading still sees the error.
 const DRAIN_BYTES_MAX: usize = 32 << 20;
 /// Timeout for each read while draining, and for writing the final response.
-const DRAIN_SILENCE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Used to park the timer while a request is in progress.
-const FAR: Duration = Duration::from_secs(24 * 3600);
+const TIMER_PARKED: Duration = Duration::from_secs(24 * 3600);
 /// Total time limit for draining an unread body.
 pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(30);
 
@@ -49,7 +50,7 @@ pub(super) const DRAIN_WAIT: Duration = Duration::from_secs(30);
 pub(super) const STOP_GRACE: Duration = Duration::from_millis(300);
 
 /// Sets socket options. Failures are ignored because they only affect speed and timeouts.
-pub(super) fn prepare(stream: &TcpStream, silence_max: Duration) {
+pub(super) fn set_socket_options(stream: &TcpStream, pause_max: Duration) {
     // Responses are written in one piece, so Nagle's algorithm would only add latency.
     let _ = stream.set_nodelay(true);
     #[cfg(target_os = "linux")]
@@ -57,16 +58,16 @@ pub(super) fn prepare(stream: &TcpStream, silence_max: Duration) {
         let socket = SockRef::from(stream);
         let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
         // Only the kernel can tell when the client stops accepting data.
-        let _ = socket.set_tcp_user_timeout(Some(silence_max));
+        let _ = socket.set_tcp_user_timeout(Some(pause_max));
     }
     #[cfg(not(target_os = "linux"))]
-    let _ = silence_max;
+    let _ = pause_max;
 }
 
 /// A TCP stream that gives up on clients that do not read.
-pub(super) struct Wire {
+pub(super) struct TimeoutStream {
     stream: Arc<TcpStream>,
-    conn: Arc<ConnectionActivity>,
+    conn: Arc<ConnectionState>,
     /// Credit is how long writes may stay blocked. The client earns it back by reading.
     credit_max: Duration,
     credit: Duration,
@@ -74,20 +75,20 @@ pub(super) struct Wire {
     stall: Option<(Instant, Pin<Box<Sleep>>)>,
 }
 
-impl Wire {
-    /// Enforces the minimum read rate set by [`BYTE_TIME`], tolerating pauses of `silence_max`.
-    /// Longer pauses are caught by the socket timeout from [`prepare`].
+impl TimeoutStream {
+    /// Enforces the minimum read rate set by [`BYTE_TIME`], tolerating pauses of `pause_max`.
+    /// Longer pauses are caught by the socket timeout from [`set_socket_options`].
     pub(super) fn new(
         stream: Arc<TcpStream>,
-        conn: Arc<ConnectionActivity>,
-        silence_max: Duration,
+        conn: Arc<ConnectionState>,
+        pause_max: Duration,
     ) -> Self {
-        let credit_max = silence_max + BYTE_TIME * STEP_BYTES_MAX;
+        let credit_max = pause_max + BYTE_TIME * STEP_BYTES_MAX;
         Self { stream, conn, credit_max, credit: credit_max, stall: None }
     }
 
     /// Retries `write` until it makes progress. Fails with `TimedOut` if the credit runs out.
-    fn poll_with(
+    fn poll_write_with(
         &mut self,
         cx: &mut Context<'_>,
         write: impl Fn(&TcpStream) -> io::Result<usize>,
@@ -104,7 +105,7 @@ impl Wire {
             match write(&self.stream) {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
                 done => {
-                    self.settle(done.as_ref().map_or(0, |written| *written));
+                    self.update_credit(done.as_ref().map_or(0, |written| *written));
                     return Poll::Ready(done);
                 }
             }
@@ -112,7 +113,7 @@ impl Wire {
     }
 
     /// Deducts the time spent blocked and adds credit for the bytes written.
-    fn settle(&mut self, written: usize) {
+    fn update_credit(&mut self, written: usize) {
         if let Some((since, _)) = self.stall.take() {
             self.credit = self.credit.saturating_sub(self.conn.clock.instant() - since);
         }
@@ -121,18 +122,18 @@ impl Wire {
     }
 }
 
-impl Drop for Wire {
+impl Drop for TimeoutStream {
     /// Resets the connection if a response is incomplete. An HTTP/1.0 client or proxy would mistake
     /// a normal close for the end of the response.
     fn drop(&mut self) {
-        if self.conn.is_mid_response() {
+        if self.conn.is_busy() {
             // Fails only if the connection is already closed.
             let _ = SockRef::from(&*self.stream).set_linger(Some(Duration::ZERO));
         }
     }
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for TimeoutStream {
     fn poll_read(
         self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -156,13 +157,13 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for TimeoutStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.poll_with(cx, |stream| stream.try_write(bytes))
+        self.poll_write_with(cx, |stream| stream.try_write(bytes))
     }
 
     fn poll_write_vectored(
@@ -170,7 +171,7 @@ impl AsyncWrite for Wire {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_with(cx, |stream| stream.try_write_vectored(parts))
+        self.poll_write_with(cx, |stream| stream.try_write_vectored(parts))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -181,41 +182,47 @@ impl AsyncWrite for Wire {
         Poll::Ready(Ok(()))
     }
 
-    /// Does nothing, because [`close`] shuts the socket down.
+    /// Does nothing, because [`lingering_close`] shuts the socket down.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
 }
 
 /// A plain or TLS connection.
-pub(super) type Transport = Either<Wire, Box<TlsStream<Wire>>>;
+pub(super) type Transport = Either<TimeoutStream, Box<TlsStream<TimeoutStream>>>;
+
+/// hyper takes ownership of its stream. But a waiting request has to notice that its client has
+/// left, and the listener has to close the connection, so they all share the transport.
+pub(super) type SharedTransport = Arc<Mutex<Transport>>;
+
+impl ClientConnection for Mutex<Transport> {
+    /// Never completes if unread data hides the close. Only the connection's own task may poll it.
+    fn closed(&self) -> BoxFuture<'_, ()> {
+        Box::pin(poll_fn(|cx| {
+            let peeked = match &mut *self.lock() {
+                Either::Left(tcp) => ready!(tcp.stream.poll_peek(cx, &mut ReadBuf::new(&mut [0]))),
+                Either::Right(tls) => ready!(Pin::new(tls).poll_fill_buf(cx)).map(<[u8]>::len),
+            };
+            if matches!(peeked, Ok(1..)) { Poll::Pending } else { Poll::Ready(()) }
+        }))
+    }
+}
 
 /// A connection as hyper sees it.
-pub(super) struct Socket {
-    pub(super) transport: Transport,
-    conn: Arc<ConnectionActivity>,
+#[derive(Clone)]
+pub(super) struct TrackedStream {
+    pub(super) transport: SharedTransport,
+    pub(super) conn: Arc<ConnectionState>,
 }
 
-impl Socket {
-    pub(super) fn new(transport: Transport, conn: Arc<ConnectionActivity>) -> Self {
-        Self { transport, conn }
-    }
-
-    /// Whether hyper is writing its own error response. That lacks our headers, so we discard it
-    /// and send ours instead.
-    fn is_hyper_error(&self) -> bool {
-        !self.conn.is_busy()
-    }
-}
-
-impl AsyncRead for Socket {
+impl AsyncRead for TrackedStream {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.transport).poll_read(cx, buffer))?;
+        ready!(Pin::new(&mut *self.transport.lock()).poll_read(cx, buffer))?;
         if buffer.filled().len() > before {
             self.conn.on_read();
         }
@@ -223,40 +230,34 @@ impl AsyncRead for Socket {
     }
 }
 
-impl AsyncWrite for Socket {
+impl AsyncWrite for TrackedStream {
     fn poll_write(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if self.is_hyper_error() {
-            return Poll::Ready(Ok(bytes.len()));
-        }
-        Pin::new(&mut self.transport).poll_write(cx, bytes)
+        Pin::new(&mut *self.transport.lock()).poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        if self.is_hyper_error() {
-            return Poll::Ready(Ok(parts.iter().map(|part| part.len()).sum()));
-        }
-        Pin::new(&mut self.transport).poll_write_vectored(cx, parts)
+        Pin::new(&mut *self.transport.lock()).poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
-        self.transport.is_write_vectored()
+        self.transport.lock().is_write_vectored()
     }
 
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(Pin::new(&mut self.transport).poll_flush(cx))?;
+    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(Pin::new(&mut *self.transport.lock()).poll_flush(cx))?;
         self.conn.on_flush();
         Poll::Ready(Ok(()))
     }
 
-    /// Does nothing, because a final response may still be written before [`close`].
+    /// Does nothing, because [`shutdown_tls`] does this with a timeout.
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
         Poll::Ready(Ok(()))
     }
@@ -264,15 +265,17 @@ impl AsyncWrite for Socket {
 
 /// Completes when the connection has been idle for `idle_max` or has spent `head_max` on a request
 /// head. The same task must poll the connection first.
-pub(super) async fn silence(conn: &ConnectionActivity, idle_max: Duration, head_max: Duration) {
-    let deadline = || match conn.activity() {
-        Activity::Idle | Activity::Leaving => Some(conn.since() + idle_max),
-        Activity::Head => Some(conn.since() + head_max),
-        Activity::Handling | Activity::Sending | Activity::Flushing => None,
+///
+/// hyper's `header_read_timeout` also runs while a connection is idle, so it cannot tell them apart.
+pub(super) async fn read_timeout(conn: &ConnectionState, idle_max: Duration, head_max: Duration) {
+    let deadline = || match conn.status() {
+        Status { phase: Phase::Idle, since, .. } => Some(since + idle_max),
+        Status { phase: Phase::ReadingHead, since, .. } => Some(since + head_max),
+        _ => None,
     };
     let nearest = idle_max.min(head_max);
     let mut timer = std::pin::pin!(sleep(nearest));
-    std::future::poll_fn(|cx| {
+    poll_fn(|cx| {
         loop {
             if let Some(deadline) = deadline()
                 && deadline < timer.deadline()
@@ -285,57 +288,32 @@ pub(super) async fn silence(conn: &ConnectionActivity, idle_max: Duration, head_
                 Some(deadline) if deadline <= fired => return Poll::Ready(()),
                 Some(deadline) => timer.as_mut().reset(deadline),
                 // Finishing the request wakes this task, which rearms the timer.
-                None => timer.as_mut().reset(fired + FAR),
+                None => timer.as_mut().reset(fired + TIMER_PARKED),
             }
         }
     })
     .await;
 }
 
-impl ClientConnection for TcpStream {
-    /// Never completes if unread data hides the close.
-    fn closed(&self) -> BoxFuture<'_, ()> {
-        Box::pin(async {
-            let mut begun = [0; RECORD_HEAD_BYTES];
-            if let Ok(read @ 1..) = self.peek(&mut begun).await
-                && !is_tls_alert(begun.get(..read).unwrap_or_default())
-            {
-                std::future::pending::<()>().await;
-            }
-        })
-    }
-}
-
-/// Type, version and length of a TLS record (RFC 8446, section 5.1).
-const RECORD_HEAD_BYTES: usize = 5;
-
-/// Whether `bytes` start a TLS alert such as `close_notify`. No HTTP request starts this way.
-fn is_tls_alert(bytes: &[u8]) -> bool {
-    const ALERT: u8 = 21;
-    const ENCRYPTED: u8 = 23;
-    // TLS 1.3 hides the record type, so match on length: alert, inner type and cipher tag.
-    const ENCRYPTED_ALERT_BYTES: u8 = 2 + 1 + 16;
-    matches!(bytes, [ALERT, ..] | [ENCRYPTED, _, _, 0, ENCRYPTED_ALERT_BYTES])
-}
-
-/// Writes a final response, giving up after [`DRAIN_SILENCE`].
-pub(super) async fn write_last(transport: &mut Transport, bytes: &[u8]) {
+/// Writes a final response, giving up after [`CLOSE_TIMEOUT`].
+pub(super) async fn write_final_response(stream: &mut TrackedStream, bytes: &[u8]) {
     let written = async {
-        transport.write_all(bytes).await?;
-        transport.flush().await
+        stream.write_all(bytes).await?;
+        stream.flush().await
     };
-    let _ = timeout(DRAIN_SILENCE, written).await;
+    let _ = timeout(CLOSE_TIMEOUT, written).await;
 }
 
 /// Sends the TLS `close_notify` alert, so the client knows the response is complete.
-pub(super) async fn shutdown_tls(transport: &mut Transport) {
+pub(super) async fn shutdown_tls(transport: &Mutex<Transport>) {
+    let shutdown = poll_fn(|cx| Pin::new(&mut *transport.lock()).poll_shutdown(cx));
     // The client may have disconnected already.
-    let _ = timeout(DRAIN_SILENCE, transport.shutdown()).await;
+    let _ = timeout(CLOSE_TIMEOUT, shutdown).await;
 }
 
 /// Shuts down the write side, then discards incoming data for up to `drain`. Closing with unread
 /// data would reset the connection, and the client could lose the last response.
-pub(super) async fn close(stream: &TcpStream, drain: Option<Duration>) {
+pub(super) async fn lingering_close(stream: &TcpStream, drain: Option<Duration>) {
     // Fails only if the connection is already closed.
     let _ = SockRef::from(stream).shutdown(std::net::Shutdown::Write);
     let Some(drain_wait) = drain else { return };
@@ -343,7 +321,7 @@ pub(super) async fn close(stream: &TcpStream, drain: Option<Duration>) {
         let mut buffer = vec![0; 16 << 10];
         let mut drained_bytes = 0;
         while drained_bytes < DRAIN_BYTES_MAX
-            && let Ok(Ok(())) = timeout(DRAIN_SILENCE, stream.readable()).await
+            && let Ok(Ok(())) = timeout(CLOSE_TIMEOUT, stream.readable()).await
         {
             match stream.try_read(&mut buffer) {
                 Ok(0) => return,

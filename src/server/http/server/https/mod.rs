@@ -15,8 +15,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
 
-use super::activity::ConnectionActivity;
-use super::socket::{STOP_GRACE, Transport, Wire};
+use super::socket::{STOP_GRACE, TimeoutStream, Transport};
+use super::state::{ConnectionState, Phase};
 use kvs_runtime::certificate::files::{CertifiedFiles, provider, unusable};
 use kvs_runtime::certificate::renewal::{CertificateReloader, ListenerFiles, Loaded};
 use kvs_runtime::certificate::{CertificateError, FileFindings};
@@ -28,12 +28,6 @@ use kvs_runtime::telemetry::Metrics;
 const PROTOCOLS: [&[u8]; 2] = [b"http/1.1", b"http/1.0"];
 /// The TLS record type of a handshake (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
-
-/// Whether `bytes` look like the start of a TLS handshake.
-pub(super) fn is_handshake(bytes: &[u8]) -> bool {
-    // Every TLS version uses 3 as the major version in the record header.
-    matches!(bytes, [HANDSHAKE] | [HANDSHAKE, 3, ..])
-}
 
 /// The listener's current TLS configuration.
 #[derive(Clone)]
@@ -77,11 +71,11 @@ impl Https {
 
     /// Performs the handshake. Returns a plain transport if the client is not using TLS, and `None`
     /// on failure, timeout, eviction or shutdown.
-    pub(super) async fn begin(
+    pub(super) async fn accept(
         &self,
         stream: &TcpStream,
-        wire: Wire,
-        conn: &ConnectionActivity,
+        tcp: TimeoutStream,
+        conn: &ConnectionState,
         limit: Duration,
         stop: &CancellationToken,
     ) -> Option<Transport> {
@@ -91,7 +85,7 @@ impl Https {
         };
         tokio::select! {
             biased;
-            begun = timeout(limit, self.handshake(stream, wire, conn)) => begun.ok().flatten(),
+            done = timeout(limit, self.handshake(stream, tcp, conn)) => done.ok().flatten(),
             () = conn.evicted(stream) => None,
             () = stopped => None,
         }
@@ -100,8 +94,8 @@ impl Https {
     async fn handshake(
         &self,
         stream: &TcpStream,
-        wire: Wire,
-        conn: &ConnectionActivity,
+        tcp: TimeoutStream,
+        conn: &ConnectionState,
     ) -> Option<Transport> {
         let mut first = [0];
         if !matches!(stream.peek(&mut first).await, Ok(1..)) {
@@ -109,13 +103,13 @@ impl Https {
         }
         // From here on, treat a slow handshake like a slow request head.
         conn.on_read();
-        if !is_handshake(&first) {
-            return Some(Either::Left(wire));
+        if first != [HANDSHAKE] {
+            return Some(Either::Left(tcp));
         }
         let config = Arc::clone(&self.0.borrow());
-        match TlsAcceptor::from(config).accept(wire).await {
+        match TlsAcceptor::from(config).accept(tcp).await {
             Ok(stream) => {
-                conn.stay_idle();
+                conn.set_phase(Phase::Idle);
                 Some(Either::Right(Box::new(stream)))
             }
             Err(error) => {

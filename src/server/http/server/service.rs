@@ -1,4 +1,4 @@
-//! One request and its response, and whether the connection stays open afterwards.
+//! Passes each request to the service, and decides whether the connection stays open afterwards.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
@@ -10,12 +10,13 @@ use axum::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Version};
 use axum::response::Response;
 use hyper::body::{Body as _, Incoming};
+use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
-use tokio::net::TcpStream;
 use tokio_util::sync::CancellationToken;
 use tower::{Service, ServiceExt as _};
 
-use super::activity::{Activity, ConnectionActivity, TrackedRequest, TrackedResponse};
+use super::socket::SharedTransport;
+use super::state::{ConnectionState, Phase, TrackedRequest, TrackedResponse};
 use crate::ops::{ClientConnection, Tunnel};
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -29,36 +30,41 @@ pub(in crate::http) struct ConnectionInfo {
     pub(in crate::http) is_surplus: bool,
     /// Whether the request was sent without waiting for the previous response.
     pub(in crate::http) is_pipelined: bool,
-    stream: Arc<TcpStream>,
+    transport: SharedTransport,
 }
 
 impl ConnectionInfo {
     pub(in crate::http) fn connection(&self) -> Arc<dyn ClientConnection> {
-        self.stream.clone()
+        self.transport.clone()
     }
 }
 
+/// A response extension, in an `Arc`. The tunnel takes over the connection after the response.
+pub(in crate::http) struct Upgrade {
+    pub(in crate::http) on_upgrade: OnUpgrade,
+    pub(in crate::http) tunnel: Tunnel,
+}
+
 /// What the requests of one connection share.
-pub(super) struct Exchanges<S> {
+pub(super) struct ConnectionService<S> {
     pub(super) service: S,
-    pub(super) stream: Arc<TcpStream>,
-    pub(super) conn: Arc<ConnectionActivity>,
+    pub(super) transport: SharedTransport,
+    pub(super) conn: Arc<ConnectionState>,
     /// The `Keep-Alive` header that advertises the idle timeout.
     pub(super) keep_alive: HeaderValue,
     pub(super) stop: CancellationToken,
-    /// Takes over the connection after the last response.
-    pub(super) tunnel: Mutex<Option<Tunnel>>,
+    pub(super) upgrade: Mutex<Option<Upgrade>>,
 }
 
-impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Exchanges<S> {
+impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> ConnectionService<S> {
     pub(super) async fn respond(
         &self,
         request: Request<Incoming>,
     ) -> Result<Response<TrackedResponse>, Infallible> {
         let conn = &self.conn;
         // Nothing has been read since the last response, so this request did not wait for it.
-        let is_pipelined = conn.activity() != Activity::Head;
-        conn.begin();
+        let is_pipelined = conn.phase() != Phase::ReadingHead;
+        conn.on_request();
         if is_pipelined {
             // Every other connection gets its turn first, however many requests this one has sent.
             tokio::task::yield_now().await;
@@ -74,9 +80,9 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
         });
         request.extensions_mut().insert(ConnectionInfo {
             address: conn.peer,
-            is_surplus: conn.is_surplus(),
+            is_surplus: conn.is_surplus,
             is_pipelined,
-            stream: Arc::clone(&self.stream),
+            transport: Arc::clone(&self.transport),
         });
 
         let mut response = self.service.clone().oneshot(request).await?;
@@ -88,16 +94,15 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
         // HTTP/1.0 ends a body of unknown length by closing the connection.
         let must_close =
             version < Version::HTTP_11 && response.body().size_hint().exact().is_none();
+        let may_stay_open = wants_keep_alive && !must_close && !conn.is_surplus;
+        // Reading would send `100 Continue` and invite a body we don't want.
+        let is_drained = conn.drain_body(may_stay_open && !expects_continue).await;
         // Closing during shutdown also keeps hyper from starting on a pipelined request.
-        let stays_open = wants_keep_alive
-            && !must_close
-            && conn.is_reusable(expects_continue).await
-            && !conn.is_surplus()
-            && !self.stop.is_cancelled();
-        let tunnel = response.extensions_mut().remove::<Arc<Tunnel>>();
+        let stays_open = may_stay_open && is_drained && !self.stop.is_cancelled();
+        let upgrade = response.extensions_mut().remove::<Arc<Upgrade>>();
         let headers = response.headers_mut();
-        if let Some(tunnel) = tunnel {
-            *self.tunnel.lock() = Arc::into_inner(tunnel);
+        if let Some(upgrade) = upgrade {
+            *self.upgrade.lock() = Arc::into_inner(upgrade);
             headers.insert(CONNECTION, const { HeaderValue::from_static("upgrade") });
         } else if stays_open {
             headers.insert(CONNECTION, const { HeaderValue::from_static("keep-alive") });
@@ -107,7 +112,7 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Excha
         }
         // Match the client's version, or hyper would advertise keep-alive to HTTP/1.0 clients.
         *response.version_mut() = version;
-        Ok(response.map(|body| conn.send(body)))
+        Ok(response.map(|body| TrackedResponse { body, conn: Arc::clone(conn) }))
     }
 }
 
