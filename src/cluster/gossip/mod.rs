@@ -205,7 +205,7 @@ impl Driver {
             }
         };
         if let Some(at) = at {
-            self.machine.heard_at(self.now(), at.to_canonical());
+            self.machine.on_local_address(self.now(), at.to_canonical());
         }
         match self.machine.handle_datagram(self.now(), &plain) {
             // A reply is sealed only once, so that it is no larger than what it answers. During a

@@ -666,7 +666,7 @@ impl QuorumShared {
         let config = &view.config;
         let (vote, seen) = self.store.votes().vote(config, register);
         let values = self.store.votes().read(register, vote, selection).await.ok()??;
-        let mut showings = vec![vote.show(seen)];
+        let mut showings = vec![vote.summary(seen)];
         for reply in self.ask_others(view, RequestKind::Read(register)).await? {
             let VoterReply::Shown(summary, _) = reply else { return None };
             showings.push(summary);

@@ -186,7 +186,7 @@ impl Round {
             self.batches().next()?;
             let step = next.take().unwrap_or_else(|| {
                 time = shared.voter_time(config, self.register);
-                proposer.choose(&self.situation(view, time.as_ref().ok()))
+                proposer.next_step(&self.situation(view, time.as_ref().ok()))
             });
             next = match step {
                 ProposerStep::Forward(distinguished) => {
@@ -380,7 +380,7 @@ impl Round {
                     continue;
                 }
             }
-            let step = proposer.hear(seat, reply);
+            let step = proposer.on_reply(seat, reply);
             if proposer.has_missed_writes() {
                 self.obstacle = Some(VOTES_LOST.to_owned());
                 if shared.store.votes().note_lost(self.register, true) {

@@ -255,8 +255,8 @@ impl Pull<'_> {
             self.handle_response(transfer).await?;
         }
         // Push these last so that they run first and don't accumulate.
-        self.initiator.tell_absent(&applied.absent);
-        self.initiator.tell_newer(&applied.newer);
+        self.initiator.queue_absent(&applied.absent);
+        self.initiator.queue_newer(&applied.newer);
         Ok(())
     }
 

@@ -198,7 +198,7 @@ impl CausalContext {
 
     /// Returns the runs that a peer with the sums `theirs` needs to reconstruct this context.
     pub fn difference(&self, theirs: &Sums) -> impl Iterator<Item = Run> {
-        self.unlike(theirs).flat_map(|bucket| self.within(bucket))
+        self.differing_buckets(theirs).flat_map(|bucket| self.within(bucket))
     }
 
     /// Returns the buckets that match the peer's sums. Adding the peer's
@@ -206,12 +206,12 @@ impl CausalContext {
     #[must_use]
     pub fn shared(&self, theirs: &Sums) -> Self {
         let mut shared = self.clone();
-        self.unlike(theirs).for_each(|Run(first, last)| shared.0.remove(first..=last));
+        self.differing_buckets(theirs).for_each(|Run(first, last)| shared.0.remove(first..=last));
         shared
     }
 
     /// Returns the buckets that don't match `theirs`.
-    fn unlike(&self, theirs: &Sums) -> impl Iterator<Item = Run> {
+    fn differing_buckets(&self, theirs: &Sums) -> impl Iterator<Item = Run> {
         let theirs = theirs.0.iter().map(Some).chain(std::iter::repeat(None));
         let pairs = buckets().zip(theirs);
         pairs.filter(|(bucket, sum)| *sum != Some(&self.sum(*bucket))).map(|(bucket, _)| bucket)

@@ -21,7 +21,7 @@ thread_local! {
 }
 
 /// Runs `decode` with a budget of [`ITEMS_MAX`] items.
-pub(super) fn counted<T>(decode: impl FnOnce() -> T) -> T {
+pub(super) fn with_item_budget<T>(decode: impl FnOnce() -> T) -> T {
     ITEMS_LEFT.set(ITEMS_MAX);
     let decoded = decode();
     ITEMS_LEFT.set(usize::MAX);

@@ -21,7 +21,7 @@ use super::merkle::ShortId;
 pub const SYMBOLS_MAX: usize = 1 << 16;
 /// The approximate encoded size of a symbol.
 pub const SYMBOL_BYTES: usize = 13;
-/// An upper bound on set sizes that keeps [`estimate`] from overflowing.
+/// An upper bound on set sizes that keeps [`estimate_difference`] from overflowing.
 const COUNT_MAX: i64 = 1 << 34;
 
 /// One cell of a sketch. In a difference, elements of the second set count as -1.
@@ -84,7 +84,7 @@ impl Sketch {
 
     /// Updates the symbols that cover `id` and calls `changed` with each index.
     fn change(&mut self, id: u64, count: i64, changed: &mut dyn FnMut(usize)) {
-        let check = check(id);
+        let check = checksum(id);
         let mut place = 0;
         let mut state = id;
         while let Some(symbol) = self.0.get_mut(place) {
@@ -102,7 +102,7 @@ impl Sketch {
         for (mine, theirs) in self.0.iter_mut().zip(&second.0) {
             mine.change(theirs.ids, theirs.checks, -theirs.count);
         }
-        let estimated = estimate(&self.0);
+        let estimated = estimate_difference(&self.0);
         let mut difference = SetDifference::default();
         let mut places = Vec::new();
         places.extend(0..self.0.len());
@@ -110,7 +110,7 @@ impl Sketch {
         let mut left = self.0.len();
         while let Some(place) = places.pop() {
             let Some(Symbol { ids, checks, count }) = self.0.get(place).copied() else { continue };
-            if count.abs() != 1 || check(ids) != checks {
+            if count.abs() != 1 || checksum(ids) != checks {
                 continue;
             }
             let side = if count == 1 { &mut difference.first } else { &mut difference.second };
@@ -136,7 +136,7 @@ impl Sketch {
         for (place, symbol) in (0..).zip(&self.0) {
             bytes.extend(symbol.ids.to_le_bytes());
             bytes.extend(symbol.checks.to_le_bytes());
-            put_number(&mut bytes, symbol.count - expected(total, place));
+            put_number(&mut bytes, symbol.count - expected_count(total, place));
         }
         bytes.into()
     }
@@ -154,7 +154,7 @@ impl Sketch {
             let (checks, rest) = rest.split_first_chunk()?;
             bytes = rest;
             let place = i64::try_from(symbols.len()).ok()?;
-            let count = take_number(&mut bytes)? + expected(total, place);
+            let count = take_number(&mut bytes)? + expected_count(total, place);
             let ids = u64::from_le_bytes(*ids);
             let checks = u32::from_le_bytes(*checks);
             symbols.push(Symbol { ids, checks, count });
@@ -182,18 +182,18 @@ fn mix(mut bits: u64) -> u64 {
     bits ^ (bits >> 31)
 }
 
-fn check(id: u64) -> u32 {
+fn checksum(id: u64) -> u32 {
     let [a, b, c, d, ..] = mix(id ^ 0x6b76_7320_7379_6d62).to_le_bytes();
     u32::from_le_bytes([a, b, c, d])
 }
 
 /// Returns the expected count at `place` for a set of `total` elements.
-fn expected(total: i64, place: i64) -> i64 {
+fn expected_count(total: i64, place: i64) -> i64 {
     2 * total / (place + 2)
 }
 
 /// Estimates the size of a difference from the variance of its symbol counts.
-fn estimate(symbols: &[Symbol]) -> u64 {
+fn estimate_difference(symbols: &[Symbol]) -> u64 {
     let net = symbols.first().map_or(0, |symbol| symbol.count);
     let mut sum = 0_u128;
     let mut places = 0_u128;

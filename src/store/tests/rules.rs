@@ -417,8 +417,8 @@ impl World {
                 }
             };
             let applied = at_a.as_mut().unwrap().apply(records, headers).await?;
-            initiator.tell_absent(&applied.absent);
-            initiator.tell_newer(&applied.newer);
+            initiator.queue_absent(&applied.absent);
+            initiator.queue_newer(&applied.newer);
             lacking[0].extend(applied.lacking);
         }
     }

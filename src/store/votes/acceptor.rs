@@ -173,7 +173,7 @@ impl<'b, 'a> Acceptor<'b, 'a> {
                 };
                 self.store_vote(*register, vote);
                 let seen = self.context.last(config.actor(*register));
-                Ok(VoterReply::Shown(vote.show(seen), state.map(Box::new)))
+                Ok(VoterReply::Shown(vote.summary(seen), state.map(Box::new)))
             }
             RequestKind::Accept(register, proposal) if config.has_made(proposal.ballot) => {
                 let old = self.load_vote(*register);

@@ -309,14 +309,14 @@ impl Session<'_> {
             let mut request = match step {
                 Ok(Step::Apply(records)) => {
                     let applied = ours.merge(records, Vec::new()).await;
-                    initiator.tell_absent(&applied.absent);
-                    initiator.tell_newer(&applied.newer);
+                    initiator.queue_absent(&applied.absent);
+                    initiator.queue_newer(&applied.newer);
                     continue;
                 }
                 Ok(Step::ApplyHeaders(headers)) => {
                     let applied = ours.merge(Vec::new(), headers).await;
-                    initiator.tell_absent(&applied.absent);
-                    initiator.tell_newer(&applied.newer);
+                    initiator.queue_absent(&applied.absent);
+                    initiator.queue_newer(&applied.newer);
                     continue;
                 }
                 Ok(Step::Done(_)) => {

@@ -295,7 +295,7 @@ impl Net {
         let Some(life) = self.healthy.get(&me.id) else { return };
         assert_eq!(machine.generation(), *life, "the node at {port} renewed itself");
         let mut active = 0;
-        for (member, state) in machine.heard() {
+        for (member, state) in machine.gossiped_members() {
             if !state.is_up() {
                 let healthy = self.healthy.contains_key(&member.id);
                 assert!(!healthy, "{} is down to the node at {port}", member.name);
@@ -377,7 +377,7 @@ impl Net {
     /// Returns the members that the node considers alive or suspect, including itself.
     pub fn active_at(&self, port: u16) -> BTreeSet<NodeId> {
         let Node { machine, me, .. } = &self.nodes[&port];
-        let active = machine.heard().filter(|(_, state)| state.is_up());
+        let active = machine.gossiped_members().filter(|(_, state)| state.is_up());
         active.map(|(member, _)| member.id).chain([me.id]).collect()
     }
 

@@ -49,7 +49,7 @@ impl MemberSearch {
     }
 }
 
-/// A member as [`Discovery::choose`] needs it, and whether it is connected.
+/// A member as [`Discovery::members_to_ping`] needs it, and whether it is connected.
 pub(super) type PingCandidate = (NodeId, MemberState, bool);
 
 pub(super) struct Discovery {
@@ -75,7 +75,7 @@ impl Discovery {
         }
     }
 
-    /// The number of members that [`Self::choose`] was last given.
+    /// The number of members that [`Self::members_to_ping`] was last given.
     pub(super) fn members(&self) -> usize {
         self.searches.len()
     }
@@ -87,13 +87,13 @@ impl Discovery {
 
     /// Returns the members to ping now, each with its number of unanswered pings. Those are the
     /// ones that deserve a prompt ping, and up to `routine` others.
-    pub(super) fn choose(
+    pub(super) fn members_to_ping(
         &mut self,
         now: Duration,
         members: &[PingCandidate],
         routine: usize,
     ) -> Vec<(NodeId, u32)> {
-        self.follow(now, members);
+        self.update_searches(now, members);
         let unconnected = self.searches.iter_mut().filter(|(_, it)| !it.is_connected);
         let mut waiting: Vec<_> = unconnected.collect();
         waiting.sort_by_key(|(_, search)| search.pinged_at);
@@ -117,7 +117,7 @@ impl Discovery {
     }
 
     /// Keeps one search per member.
-    fn follow(&mut self, now: Duration, members: &[PingCandidate]) {
+    fn update_searches(&mut self, now: Duration, members: &[PingCandidate]) {
         let mut before = std::mem::take(&mut self.searches);
         for &(id, state, is_connected) in members {
             let mut search = before.remove(&id).unwrap_or(MemberSearch {
@@ -144,7 +144,7 @@ impl Discovery {
     }
 
     /// Returns the nonce for a ping to `address`.
-    pub(super) fn open(&mut self, now: Duration, address: SocketAddr) -> Nonce {
+    pub(super) fn begin_ping(&mut self, now: Duration, address: SocketAddr) -> Nonce {
         let nonce = self.rng.random();
         self.open.insert(nonce, (address, now));
         nonce
@@ -152,7 +152,11 @@ impl Discovery {
 
     /// Returns where and when the ping that `id` has answered was sent, or `None` if the answer is
     /// stale or replayed.
-    pub(super) fn close(&mut self, nonce: Nonce, id: NodeId) -> Option<(SocketAddr, Duration)> {
+    pub(super) fn finish_ping(
+        &mut self,
+        nonce: Nonce,
+        id: NodeId,
+    ) -> Option<(SocketAddr, Duration)> {
         let ping = self.open.remove(&nonce)?;
         if let Some(search) = self.searches.get_mut(&id) {
             search.unanswered = 0;
@@ -161,12 +165,12 @@ impl Discovery {
     }
 
     /// Returns whether a ping to `address` is still unanswered.
-    pub(super) fn awaits(&self, address: SocketAddr) -> bool {
+    pub(super) fn is_ping_pending(&self, address: SocketAddr) -> bool {
         self.open.values().any(|(at, _)| *at == address)
     }
 
     /// Returns whether to answer a ping, which is only done once.
-    pub(super) fn admit(&mut self, nonce: Nonce) -> bool {
+    pub(super) fn should_answer(&mut self, nonce: Nonce) -> bool {
         if self.answered.contains(&nonce) {
             return false;
         }

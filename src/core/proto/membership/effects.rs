@@ -49,7 +49,7 @@ impl Effects {
     }
 
     /// Adds or updates a member. New members are ignored once [`MEMBERS_MAX`] is reached.
-    pub(super) fn meet(&mut self, member: &Member) {
+    pub(super) fn upsert_member(&mut self, member: &Member) {
         self.forgotten.remove(&member.id);
         if self.known.len() < MEMBERS_MAX || self.known.contains_key(&member.id) {
             self.known.insert(member.id, member.clone());
@@ -62,7 +62,7 @@ impl Runtime<MemberIdentity> for Effects {
         match notification {
             Notification::MemberUp(who)
             | Notification::MemberDown(who)
-            | Notification::Rename(_, who) => self.meet(&who.member),
+            | Notification::Rename(_, who) => self.upsert_member(&who.member),
             Notification::Active => self.connected = true,
             Notification::Idle | Notification::Defunct | Notification::Rejoin(_) => {
                 self.connected = false;

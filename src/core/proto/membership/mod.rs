@@ -67,16 +67,16 @@ pub struct Membership {
     effects: Effects,
     outputs: VecDeque<(SocketAddr, Vec<u8>)>,
     probe_period: Duration,
-    /// When [`Self::reach`] is next due.
+    /// When [`Self::run_discovery`] is next due.
     reach_at: Duration,
     connected: Connected,
-    /// This node as it was configured. See [`Self::heard_at`].
+    /// This node as it was configured. See [`Self::on_local_address`].
     configured: Member,
     discovery: Discovery,
     found: VecDeque<Found>,
     /// The period in which [`Self::discover`] was last called.
     seed_pinged: Option<u64>,
-    /// The round-robin cursor for [`Self::learn`].
+    /// The round-robin cursor for [`Self::request_member_lists`].
     asked: Option<NodeId>,
     /// Probe periods since startup.
     periods: u64,
@@ -117,7 +117,7 @@ impl Membership {
         let is_valid = |member: &Member| wire::check_member(member).is_ok();
         let others = known.iter().filter(|m| m.id != identity.member.id && is_valid(m));
         for member in others {
-            effects.meet(member);
+            effects.upsert_member(member);
         }
         Ok(Self {
             discovery: Discovery::new(probe_period, StdRng::from_rng(&mut rng)),
@@ -144,7 +144,7 @@ impl Membership {
 
     /// Takes note that an authentic datagram was sent to the local address `ip`. A node that
     /// advertises no IP address announces that one, so that the others can probe it.
-    pub fn heard_at(&mut self, now: Duration, ip: IpAddr) {
+    pub fn on_local_address(&mut self, now: Duration, ip: IpAddr) {
         let me = self.foca.identity();
         let current = me.member.gossip.ip();
         if self.left || current == ip || !self.configured.gossip.ip().is_unspecified() {
@@ -154,7 +154,7 @@ impl Membership {
         let is_useless = current.is_loopback() || self.foca.num_members() == 0;
         if current.is_unspecified() || (is_useless && !ip.is_loopback()) {
             self.effects.now = now;
-            self.renew(self.configured.clone().seen_at(ip), me.stage);
+            self.renew_identity(self.configured.clone().seen_at(ip), me.stage);
             self.flush();
         }
     }
@@ -177,7 +177,7 @@ impl Membership {
         }
         self.effects.now = now;
         let result = match wire::decode_any(bytes)? {
-            Datagram::DiscoveryPing(nonce) if self.discovery.admit(nonce) => {
+            Datagram::DiscoveryPing(nonce) if self.discovery.should_answer(nonce) => {
                 let answer = DiscoveryAnswer { nonce, member: self.configured.clone() };
                 return wire::encode_answer(&answer).map(Some);
             }
@@ -186,7 +186,7 @@ impl Membership {
             Datagram::Swim(header, updates) => self.handle_swim(*header, updates, bytes),
         };
         if self.effects.known.len() != self.discovery.members() {
-            self.search(0);
+            self.send_discovery_pings(0);
         }
         self.flush();
         result.map(|()| None)
@@ -194,7 +194,9 @@ impl Membership {
 
     fn handle_answer(&mut self, answer: DiscoveryAnswer) -> Result<(), MembershipError> {
         let DiscoveryAnswer { nonce, member } = answer;
-        let Some((at, pinged)) = self.discovery.close(nonce, member.id) else { return Ok(()) };
+        let Some((at, pinged)) = self.discovery.finish_ping(nonce, member.id) else {
+            return Ok(());
+        };
         let now = self.effects.now;
         let round_trip = now.saturating_sub(pinged);
         let me = &self.configured;
@@ -217,7 +219,7 @@ impl Membership {
     /// has missed a rotation, and a connection will bring it the new key.
     pub fn handle_locked_out(&mut self, at: SocketAddr) {
         // Anyone can forge this reply.
-        if !self.discovery.awaits(at) {
+        if !self.discovery.is_ping_pending(at) {
             return;
         }
         let members = self.others().into_values().map(|(member, _)| member);
@@ -320,7 +322,7 @@ impl Membership {
                         result = Err(error.into());
                     }
                 }
-                None => self.reach(),
+                None => self.run_discovery(),
             }
             self.flush();
         }
@@ -341,7 +343,7 @@ impl Membership {
 
     fn send_discovery_ping(&mut self, now: Duration, to: SocketAddr) {
         if !self.left {
-            let nonce = self.discovery.open(now, to);
+            let nonce = self.discovery.begin_ping(now, to);
             self.outputs.push_back((to, wire::encode_discovery_ping(nonce)));
         }
     }
@@ -354,14 +356,14 @@ impl Membership {
             if *id == self.configured.id || wire::check_member(member).is_err() {
                 continue;
             }
-            self.effects.meet(member);
+            self.effects.upsert_member(member);
             // The list of members may be full.
             if self.effects.known.contains_key(id) {
                 self.connected.insert(*id, member.clone());
             }
         }
-        self.search(0);
-        self.revive();
+        self.send_discovery_pings(0);
+        self.contact_unprobed();
         self.flush();
     }
 
@@ -385,16 +387,16 @@ impl Membership {
             return;
         }
         self.effects.now = now;
-        self.enter(stage);
+        self.set_stage(stage);
         assert_eq!(self.foca.identity().stage, stage, "the stage did not change");
         self.flush();
     }
 
-    fn enter(&mut self, stage: Stage) {
-        self.renew(self.foca.identity().member.clone(), stage);
+    fn set_stage(&mut self, stage: Stage) {
+        self.renew_identity(self.foca.identity().member.clone(), stage);
     }
 
-    fn renew(&mut self, member: Member, stage: Stage) {
+    fn renew_identity(&mut self, member: Member, stage: Stage) {
         let next =
             MemberIdentity { member, stage, generation: self.generation().saturating_add(1) };
         // This cannot fail, because valid identities always fit in a datagram.
@@ -414,7 +416,7 @@ impl Membership {
         // These calls cannot fail, because foca allows both settings to change and the identity is
         // valid.
         let _ = self.foca.set_config(config);
-        self.enter(self.last_stage);
+        self.set_stage(self.last_stage);
         let _ = self.foca.leave_cluster(&mut self.effects);
         self.left = true;
         self.flush();
@@ -448,7 +450,10 @@ impl Membership {
 
     /// Removes an absent member from [`Self::members`] until it returns.
     pub fn forget(&mut self, id: NodeId) {
-        let away = self.heard().filter(|(_, state)| !state.is_up()).map(|(member, _)| member.id);
+        let away = self
+            .gossiped_members()
+            .filter(|(_, state)| !state.is_up())
+            .map(|(member, _)| member.id);
         let forgotten = away.filter(|held| *held == id || self.effects.forgotten.contains(held));
         self.effects.forgotten = forgotten.collect();
         self.effects.known.remove(&id);
@@ -511,7 +516,7 @@ impl Membership {
         let known = self.effects.known.iter();
         let mut others: BTreeMap<_, _> =
             known.map(|(id, member)| (*id, (member, MemberState::Down))).collect();
-        others.extend(self.heard().map(|(member, state)| (member.id, (member, state))));
+        others.extend(self.gossiped_members().map(|(member, state)| (member.id, (member, state))));
         for member in self.connected.values() {
             let mut state = MemberState::Alive;
             // A node announces its shutdown first, and stays connected while its requests drain.
@@ -528,7 +533,7 @@ impl Membership {
     }
 
     /// Iterates over the other members that gossip has seen since startup, in arbitrary order.
-    pub fn heard(&self) -> impl Iterator<Item = (&Member, MemberState)> {
+    pub fn gossiped_members(&self) -> impl Iterator<Item = (&Member, MemberState)> {
         // foca's list may include a previous run of this node.
         let me = self.foca.identity().member.id;
         let held = self.foca.iter_membership_state();
@@ -555,7 +560,7 @@ impl Membership {
             let _ = self.foca.apply_many(std::iter::empty(), false, &mut self.effects);
         }
         while let Some((to, bytes)) = self.effects.sends.pop_front() {
-            if let Some(bytes) = self.checked(&to, bytes) {
+            if let Some(bytes) = self.filter_outgoing(&to, bytes) {
                 self.outputs.push_back((to.member.gossip, bytes));
             }
         }
@@ -585,12 +590,12 @@ impl Membership {
     }
 
     /// Corrects an outgoing datagram, or returns `None` to suppress it.
-    fn checked(&mut self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
+    fn filter_outgoing(&mut self, to: &MemberIdentity, bytes: Vec<u8>) -> Option<Vec<u8>> {
         let Ok(header) = wire::decode_header(&mut bytes.as_slice()) else { return Some(bytes) };
         self.announced = (header.src.generation, header.src_incarnation);
         match header.message {
             _ if to.member.gossip.ip().is_unspecified() => None,
-            Message::TurnUndead { .. } => self.undead(to, header),
+            Message::TurnUndead { .. } => self.filter_turn_undead(to, header),
             Message::Ping(_) => Some(self.with_suspicion(to, &bytes).unwrap_or(bytes)),
             _ => Some(bytes),
         }
@@ -600,7 +605,7 @@ impl Membership {
     ///
     /// foca 2.0.0 sends this message when a suspicion times out, even if it has been refuted. That
     /// would make a healthy node renew its identity for no reason.
-    fn undead(&self, to: &MemberIdentity, header: DatagramHeader) -> Option<Vec<u8>> {
+    fn filter_turn_undead(&self, to: &MemberIdentity, header: DatagramHeader) -> Option<Vec<u8>> {
         if self.foca.iter_members().any(|member| member.id() == to) {
             return None;
         }
@@ -632,35 +637,35 @@ impl Membership {
     ///
     /// foca would stop contacting down members when it is alone and eventually forget them, so a
     /// partition might never heal (foca issue 15).
-    fn reach(&mut self) {
+    fn run_discovery(&mut self) {
         let now = self.effects.now;
         self.periods += 1;
         self.reach_at = now.saturating_add(self.probe_period);
         self.discovery.begin_period(now);
-        self.revive();
+        self.contact_unprobed();
         let active = self.foca.num_members();
         if active > self.active {
             self.learned = self.periods;
         }
         self.active = active;
         if active > 0 && self.periods - self.learned < LEARN_PERIODS {
-            self.learn();
+            self.request_member_lists();
             // After a long absence, many members are wrongly marked down and need to hear from this
             // node.
             if !self.is_connected() {
-                return self.search(LEARN_FROM);
+                return self.send_discovery_pings(LEARN_FROM);
             }
         }
         let has_seeds =
             self.seed_pinged.is_some_and(|at| self.periods - at <= DISCOVER_ALONE_EVERY);
         let every =
             if has_seeds && self.is_alone() { DISCOVER_ALONE_EVERY } else { DISCOVER_EVERY };
-        self.search(usize::from(self.periods.is_multiple_of(every)));
+        self.send_discovery_pings(usize::from(self.periods.is_multiple_of(every)));
     }
 
     /// Contacts the connected members that foca does not probe, since they get no discovery pings.
-    fn revive(&mut self) {
-        let heard = self.heard().filter(|(_, state)| *state != MemberState::Down);
+    fn contact_unprobed(&mut self) {
+        let heard = self.gossiped_members().filter(|(_, state)| *state != MemberState::Down);
         let heard: BTreeSet<_> = heard.map(|(it, _)| (it.id, it.started_at)).collect();
         let lost = self.connected.values().filter(|it| !heard.contains(&(it.id, it.started_at)));
         for member in lost.take(LEARN_FROM) {
@@ -670,8 +675,8 @@ impl Membership {
     }
 
     /// Asks the next few active members for their member lists.
-    fn learn(&mut self) {
-        let active = self.heard().filter(|(_, state)| state.is_up());
+    fn request_member_lists(&mut self) {
+        let active = self.gossiped_members().filter(|(_, state)| state.is_up());
         let mut active: Vec<_> = active.map(|(member, _)| (member.id, member.gossip)).collect();
         active.sort_unstable();
         let (earlier, later) =
@@ -685,11 +690,11 @@ impl Membership {
 
     /// Sends discovery pings to the unconnected members that deserve it promptly, and to `routine`
     /// others.
-    fn search(&mut self, routine: usize) {
+    fn send_discovery_pings(&mut self, routine: usize) {
         let now = self.effects.now;
         let listed = |(id, (_, state)): (NodeId, (_, _))| (id, state, self.is_connected_to(id));
         let listed: Vec<_> = self.others().into_iter().map(listed).collect();
-        let chosen = self.discovery.choose(now, &listed, routine);
+        let chosen = self.discovery.members_to_ping(now, &listed, routine);
         if chosen.is_empty() {
             return;
         }
@@ -731,7 +736,7 @@ fn foca_config(period: Duration) -> foca::Config {
         remove_down_after: Some(REMOVE_DOWN_AFTER),
         max_packet_size: at_least_one(DATAGRAM_BYTES_MAX),
         notify_down_members: true,
-        // This is only a fallback for lost updates. `reach` handles discovery.
+        // This is only a fallback for lost updates. `run_discovery` finds members.
         periodic_announce: every(period * 5, 1),
         periodic_announce_to_down_members: None,
         // This only sends when there are updates. With 200 nodes joining at 20% loss, a fan-out of

@@ -110,7 +110,7 @@ pub(super) fn decode_any(bytes: &[u8]) -> Result<Datagram, MembershipError> {
         }
         [DISCOVERY_PING, ..] => Err(UNDECODABLE),
         [ANSWER, rest @ ..] => {
-            let answer: DiscoveryAnswer = take(&mut { rest })?;
+            let answer: DiscoveryAnswer = decode_next(&mut { rest })?;
             check_member(&answer.member)?;
             Ok(Datagram::Answer(answer))
         }
@@ -126,7 +126,7 @@ pub(super) fn encode_discovery_ping(nonce: Nonce) -> Vec<u8> {
 
 pub(super) fn encode_answer(answer: &DiscoveryAnswer) -> Result<Vec<u8>, MembershipError> {
     let mut bytes = Vec::new().limit(DISCOVERY_PING_BYTES);
-    put(&(ANSWER, answer), &mut bytes)?;
+    encode_into(&(ANSWER, answer), &mut bytes)?;
     Ok(bytes.into_inner())
 }
 
@@ -193,7 +193,7 @@ pub(super) fn encode_header(
     header: &DatagramHeader,
     buffer: &mut impl BufMut,
 ) -> Result<(), MembershipError> {
-    put(&(FORMAT, header), buffer)
+    encode_into(&(FORMAT, header), buffer)
 }
 
 /// Appends an update; leaves `buffer` unchanged when it does not fit.
@@ -201,7 +201,7 @@ pub(super) fn encode_update(
     update: &Update,
     buffer: &mut impl BufMut,
 ) -> Result<(), MembershipError> {
-    put(&(update.id(), update.incarnation(), from_foca(update.state())), buffer)
+    encode_into(&(update.id(), update.incarnation(), from_foca(update.state())), buffer)
 }
 
 /// Decodes and checks a header, and advances `bytes` past it.
@@ -211,13 +211,13 @@ pub(super) fn decode_header(bytes: &mut &[u8]) -> Result<DatagramHeader, Members
         Some(&other) => return Err(MembershipError::Format(other)),
         None => return Err(UNDECODABLE),
     }
-    let header: DatagramHeader = take(bytes)?;
+    let header: DatagramHeader = decode_next(bytes)?;
     header.check()?;
     Ok(header)
 }
 
 fn decode_update(bytes: &mut &[u8]) -> Result<Update, MembershipError> {
-    let (identity, incarnation, state): (MemberIdentity, _, _) = take(bytes)?;
+    let (identity, incarnation, state): (MemberIdentity, _, _) = decode_next(bytes)?;
     identity.check()?;
     let state = match state {
         MemberState::Alive => State::Alive,
@@ -254,7 +254,7 @@ pub(super) fn encode(header: &DatagramHeader, all: &[Update]) -> Result<Vec<u8>,
     Ok([&bytes.into_inner()[..], &count.to_be_bytes(), &updates.into_inner()].concat())
 }
 
-fn put(value: &impl Serialize, buffer: &mut impl BufMut) -> Result<(), MembershipError> {
+fn encode_into(value: &impl Serialize, buffer: &mut impl BufMut) -> Result<(), MembershipError> {
     let bytes =
         bincode::serde::encode_to_vec(value, CONFIG).map_err(|_| MembershipError::Oversized)?;
     if bytes.len() > buffer.remaining_mut() {
@@ -264,7 +264,7 @@ fn put(value: &impl Serialize, buffer: &mut impl BufMut) -> Result<(), Membershi
     Ok(())
 }
 
-fn take<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, MembershipError> {
+fn decode_next<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, MembershipError> {
     let (value, used) =
         bincode::serde::decode_from_slice(bytes, CONFIG).map_err(|_| UNDECODABLE)?;
     *bytes = bytes.get(used..).ok_or(UNDECODABLE)?;
@@ -434,7 +434,7 @@ fn to_wire(message: &foca::Message<MemberIdentity>) -> Result<Message, Membershi
         M::Announce => Message::Announce,
         M::Feed => Message::Feed,
         M::Gossip => Message::Gossip,
-        // `Membership::undead` fills in `known`.
+        // `Membership::filter_turn_undead` fills in `known`.
         M::TurnUndead => Message::TurnUndead { known: 0 },
         // Custom broadcasts are never used.
         M::Broadcast => return Err(MembershipError::Oversized),

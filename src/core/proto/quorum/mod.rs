@@ -222,7 +222,7 @@ impl Vote {
 
     /// Describes the vote of a node that has `seen` the register's writes up to that count.
     #[must_use]
-    pub fn show(&self, seen: u64) -> VoteSummary {
+    pub fn summary(&self, seen: u64) -> VoteSummary {
         VoteSummary { accepted: self.accepted, count: self.head.count(), seen }
     }
 }

@@ -101,7 +101,7 @@ impl<'a> Proposer<'a> {
     }
 
     /// Chooses how to go on, while no request is pending.
-    pub fn choose(&mut self, situation: &Situation) -> ProposerStep {
+    pub fn next_step(&mut self, situation: &Situation) -> ProposerStep {
         let Situation { vote, seen, prompt, .. } = situation;
         self.highest = self.highest.max(vote.promised);
         self.chosen_before = self.chosen_before.max(*seen);
@@ -140,7 +140,7 @@ impl<'a> Proposer<'a> {
     }
 
     /// Takes a voter's reply to the pending request. Returns `None` while more are needed.
-    pub fn hear(&mut self, from: Seat, reply: VoterReply) -> Option<ProposerStep> {
+    pub fn on_reply(&mut self, from: Seat, reply: VoterReply) -> Option<ProposerStep> {
         debug_assert!(usize::from(from) < self.config.voters.len(), "only voters are counted");
         match reply {
             VoterReply::Refused(higher) => {

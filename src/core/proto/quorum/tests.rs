@@ -50,12 +50,12 @@ impl Voters {
                 (ProposerStep::Prepare(ballot), _) if vote.promise(*ballot) => {
                     let whole =
                         |ballot| Proposal { ballot, base: None, head: vote.head, rows: vec![] };
-                    VoterReply::Shown(vote.show(seen), vote.accepted.map(whole).map(Box::new))
+                    VoterReply::Shown(vote.summary(seen), vote.accepted.map(whole).map(Box::new))
                 }
                 (ProposerStep::Prepare(_), _) => VoterReply::Refused(vote.promised),
                 _ => panic!("{step:?} asks nothing"),
             };
-            proposer.hear(*seat, reply)
+            proposer.on_reply(*seat, reply)
         })
     }
 
@@ -72,12 +72,12 @@ impl Voters {
     fn write(&mut self, majority: &[Seat]) -> Ballot {
         let config = config();
         let mut proposer = Proposer::new(&config, majority[0], None);
-        let mut step = proposer.choose(&self.situation(majority[0], &[]));
+        let mut step = proposer.next_step(&self.situation(majority[0], &[]));
         loop {
             step = match step {
                 ProposerStep::Chosen(ballot) => return ballot,
                 ProposerStep::Yield | ProposerStep::Pause => {
-                    proposer.choose(&self.situation(majority[0], &[]))
+                    proposer.next_step(&self.situation(majority[0], &[]))
                 }
                 step => self.ask(&mut proposer, &step, majority).unwrap(),
             };
@@ -89,7 +89,8 @@ impl Voters {
     }
 
     fn read(&self, seats: &[Seat]) -> bool {
-        let show = |seat: &Seat| self.votes[usize::from(*seat)].show(self.seen[usize::from(*seat)]);
+        let show =
+            |seat: &Seat| self.votes[usize::from(*seat)].summary(self.seen[usize::from(*seat)]);
         is_chosen(&config(), &seats.iter().map(show).collect::<Vec<_>>())
     }
 }
@@ -98,7 +99,7 @@ impl Voters {
 fn the_first_write_takes_a_prepare_and_an_accept() {
     let (config, mut voters) = (config(), Voters::default());
     let mut a = Proposer::new(&config, A, None);
-    let prepare = a.choose(&voters.situation(A, &[B, C]));
+    let prepare = a.next_step(&voters.situation(A, &[B, C]));
     let ProposerStep::Prepare(ballot) = prepare else { panic!("{prepare:?}") };
     assert_eq!(voters.ask(&mut a, &prepare, &[A]), None);
     let propose = voters.ask(&mut a, &prepare, &[B]).unwrap();
@@ -110,7 +111,7 @@ fn the_first_write_takes_a_prepare_and_an_accept() {
 fn a_majority_counts_only_with_the_own_vote() {
     let (config, mut voters) = (config(), Voters::default());
     let mut a = Proposer::new(&config, A, None);
-    let prepare = a.choose(&voters.situation(A, &[B, C]));
+    let prepare = a.next_step(&voters.situation(A, &[B, C]));
     assert_eq!(voters.ask(&mut a, &prepare, &[B, C]), None);
     let propose = voters.ask(&mut a, &prepare, &[A]).unwrap();
     assert_eq!(voters.ask(&mut a, &propose, &[B, C, B]), None);
@@ -121,7 +122,7 @@ fn a_majority_counts_only_with_the_own_vote() {
 fn the_distinguished_proposer_skips_the_prepare_and_takes_the_next_step() {
     let (config, mut voters) = (config(), Voters::default());
     let kept = voters.write(&[A, B]);
-    let step = Proposer::new(&config, A, Some(kept)).choose(&voters.situation(A, &[B]));
+    let step = Proposer::new(&config, A, Some(kept)).next_step(&voters.situation(A, &[B]));
     assert_eq!(step, ProposerStep::Propose(Ballot { step: 1, ..kept }, Base::Own(Some(kept))));
 }
 
@@ -136,7 +137,7 @@ fn the_distinguished_proposer_prepares_when_it_is_cut_off_needs_clocks_or_has_ne
         (&next, usual),
     ] {
         assert!(matches!(
-            Proposer::new(config, A, Some(kept)).choose(&situation),
+            Proposer::new(config, A, Some(kept)).next_step(&situation),
             ProposerStep::Prepare(_)
         ));
     }
@@ -147,9 +148,9 @@ fn a_voter_forwards_to_the_distinguished_proposer_once_and_then_proposes_itself(
     let (config, mut voters) = (config(), Voters::default());
     let kept = voters.write(&[A, B]);
     let mut b = Proposer::new(&config, B, None);
-    assert_eq!(b.choose(&voters.situation(B, &[A, C])), ProposerStep::Forward(A));
+    assert_eq!(b.next_step(&voters.situation(B, &[A, C])), ProposerStep::Forward(A));
     assert!(
-        matches!(b.choose(&voters.situation(B, &[A, C])), ProposerStep::Prepare(it) if it > kept)
+        matches!(b.next_step(&voters.situation(B, &[A, C])), ProposerStep::Prepare(it) if it > kept)
     );
 }
 
@@ -160,7 +161,7 @@ fn nothing_is_forwarded_to_a_far_distinguished_proposer_or_for_a_forwarded_batch
     let with_forwarded = Situation { has_forwarded: true, ..voters.situation(B, &[A, C]) };
     for situation in [voters.situation(B, &[C]), with_forwarded] {
         assert!(matches!(
-            Proposer::new(&config, B, None).choose(&situation),
+            Proposer::new(&config, B, None).next_step(&situation),
             ProposerStep::Prepare(_)
         ));
     }
@@ -173,9 +174,9 @@ fn a_distinguished_proposer_that_is_outbid_forwards_to_the_winner() {
     voters.votes[2] = voters.votes[1];
     voters.write(&[B, C]);
     let mut a = Proposer::new(&config, A, Some(kept));
-    let propose = a.choose(&voters.situation(A, &[B, C]));
+    let propose = a.next_step(&voters.situation(A, &[B, C]));
     assert_eq!(voters.ask(&mut a, &propose, &[A, C]), Some(ProposerStep::Yield));
-    assert_eq!(a.choose(&voters.situation(A, &[B, C])), ProposerStep::Forward(B));
+    assert_eq!(a.next_step(&voters.situation(A, &[B, C])), ProposerStep::Forward(B));
 }
 
 #[test]
@@ -183,12 +184,12 @@ fn a_proposer_pauses_from_its_second_refusal_and_bids_ever_higher() {
     let (config, voters) = (config(), Voters::default());
     let (mut a, alone) = (Proposer::new(&config, A, None), voters.situation(A, &[]));
     let rival = |round| VoterReply::Refused(Ballot { round, seat: B, ..config.first_ballot() });
-    a.choose(&alone);
-    a.hear(B, rival(10));
-    assert!(matches!(a.choose(&alone), ProposerStep::Prepare(Ballot { round: 15, .. })));
-    a.hear(B, rival(20));
-    assert_eq!(a.choose(&alone), ProposerStep::Pause);
-    assert!(matches!(a.choose(&alone), ProposerStep::Prepare(Ballot { round: 29, .. })));
+    a.next_step(&alone);
+    a.on_reply(B, rival(10));
+    assert!(matches!(a.next_step(&alone), ProposerStep::Prepare(Ballot { round: 15, .. })));
+    a.on_reply(B, rival(20));
+    assert_eq!(a.next_step(&alone), ProposerStep::Pause);
+    assert!(matches!(a.next_step(&alone), ProposerStep::Prepare(Ballot { round: 29, .. })));
 }
 
 #[test]
@@ -222,7 +223,7 @@ fn a_copy_shows_that_a_disk_was_set_back() {
     (voters.votes[1], voters.seen[2]) = (snapshot, 2);
     voters.votes[2].promised = Ballot { round: 9, seat: C, ..config.first_ballot() };
     let mut c = Proposer::new(&config, C, None);
-    let prepare = c.choose(&voters.situation(C, &[]));
+    let prepare = c.next_step(&voters.situation(C, &[]));
     assert_eq!(voters.ask(&mut c, &prepare, &[C, B]), None, "A may still have the write");
     assert!(c.has_missed_writes());
     let with_a = voters.ask(&mut c, &prepare, &[A]);
@@ -231,7 +232,7 @@ fn a_copy_shows_that_a_disk_was_set_back() {
     );
 
     voters.votes[0] = snapshot;
-    let prepare = c.choose(&voters.situation(C, &[]));
+    let prepare = c.next_step(&voters.situation(C, &[]));
     assert_eq!(voters.ask(&mut c, &prepare, &[C, B, A]), Some(ProposerStep::Lost));
 }
 
@@ -239,10 +240,10 @@ fn a_copy_shows_that_a_disk_was_set_back() {
 fn a_write_that_only_another_copy_shows_is_asked_about_again() {
     let (config, mut voters) = (config(), Voters { seen: [0, 1, 0], ..Voters::default() });
     let mut a = Proposer::new(&config, A, None);
-    let prepare = a.choose(&voters.situation(A, &[]));
+    let prepare = a.next_step(&voters.situation(A, &[]));
     assert_eq!(voters.ask(&mut a, &prepare, &[A, B]), Some(ProposerStep::Yield));
     assert!(!a.has_missed_writes());
-    let prepare = a.choose(&voters.situation(A, &[]));
+    let prepare = a.next_step(&voters.situation(A, &[]));
     assert_eq!(voters.ask(&mut a, &prepare, &[A, B, C]), Some(ProposerStep::Lost));
 }
 

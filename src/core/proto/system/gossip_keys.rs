@@ -286,7 +286,7 @@ mod tests {
             let mut world = Self { nodes: vec![node; NODES], members, now: 1 };
             for at in 0..NODES {
                 assert!(world.introduce(at, 1));
-                world.turn(at);
+                world.rotate(at);
             }
             world
         }
@@ -299,13 +299,13 @@ mod tests {
         }
 
         /// Updates a node's active keys and confirms them.
-        fn turn(&mut self, at: usize) {
+        fn rotate(&mut self, at: usize) {
             let node = &mut self.nodes[at];
             node.in_use = node.keys.in_use(&self.members).unwrap();
             node.keys.confirm(id(at), &node.in_use, &self.members);
         }
 
-        fn tell(&mut self, from: usize, to: usize) {
+        fn send(&mut self, from: usize, to: usize) {
             let keys = self.nodes[from].keys.clone();
             self.receive(to, &keys);
         }
@@ -314,12 +314,12 @@ mod tests {
             self.nodes[to].keys.unite(keys, Timestamp::saturating(self.now + 1), &self.members);
         }
 
-        fn settle(&mut self, nodes: &[usize]) {
+        fn converge(&mut self, nodes: &[usize]) {
             for _ in 0..8 {
                 for &at in nodes {
-                    self.turn(at);
+                    self.rotate(at);
                     for &to in nodes {
-                        self.tell(at, to);
+                        self.send(at, to);
                     }
                 }
             }
@@ -343,8 +343,8 @@ mod tests {
                         newest += 1;
                         assert!(world.introduce(at, newest));
                     }
-                    0..10 => world.turn(at),
-                    _ => world.tell(at, other),
+                    0..10 => world.rotate(at),
+                    _ => world.send(at, other),
                 }
                 for (from, to) in (0..NODES).flat_map(|from| (0..NODES).map(move |to| (from, to))) {
                     let sealed = world.nodes[from].in_use.seals;
@@ -353,7 +353,7 @@ mod tests {
                     assert!(opens, "seed {seed}: from {from} to {to}");
                 }
             }
-            world.settle(&[0, 1, 2, 3]);
+            world.converge(&[0, 1, 2, 3]);
             for node in &world.nodes {
                 assert_eq!(node.in_use, KeysInUse::only(key(newest)), "seed {seed}");
             }
@@ -366,12 +366,12 @@ mod tests {
     fn a_rotation_waits_for_an_absent_member_and_blocks_the_next_one() {
         let mut world = World::new();
         world.introduce(0, 2);
-        world.settle(&[0, 1, 2]);
+        world.converge(&[0, 1, 2]);
         let both = KeysInUse { seals: key(1), others: vec![key(2)] };
         assert_eq!(world.nodes[0].in_use, both, "two keys at a time");
         assert_eq!(world.nodes[1].keys.waits_for(&world.members), BTreeSet::from([id(3)]));
         assert!(!world.introduce(1, 3));
-        world.settle(&[0, 1, 2, 3]);
+        world.converge(&[0, 1, 2, 3]);
         assert_eq!(world.nodes[3].in_use, KeysInUse::only(key(2)));
         assert!(world.nodes[3].keys.waits_for(&world.members).is_empty());
         assert!(world.introduce(1, 3));
@@ -385,7 +385,7 @@ mod tests {
     fn a_new_node_with_the_old_key_file_joins_and_learns_the_keys() {
         let mut world = World::new();
         world.introduce(0, 2);
-        world.settle(&[0, 1]);
+        world.converge(&[0, 1]);
         let mut newcomer = GossipKeys::default();
         newcomer.introduce(key(1), Timestamp::saturating(1000));
         newcomer.unite(&world.nodes[0].keys, Timestamp::MAX, &world.members);
@@ -412,10 +412,10 @@ mod tests {
             for byte in [2, 3] {
                 for _ in 0..2 {
                     world.nodes.iter_mut().for_each(|node| node.keys.forget(key(1)));
-                    world.settle(&[0, 1, 2, 3]);
+                    world.converge(&[0, 1, 2, 3]);
                 }
                 assert!(world.introduce(1, byte));
-                world.settle(&[0, 1, 2, 3]);
+                world.converge(&[0, 1, 2, 3]);
                 for node in &world.nodes {
                     assert_eq!(node.in_use, KeysInUse::only(key(byte)));
                     assert!(node.keys.is_retired(key(1)), "the old file must not start a rotation");
@@ -431,10 +431,10 @@ mod tests {
             let mut world = World::new();
             world.now = 1000;
             world.introduce(0, 2);
-            world.settle(&[0, 1, 2, 3]);
+            world.converge(&[0, 1, 2, 3]);
             world.introduce(0, byte);
             world.now = 0;
-            world.settle(&[0, 1, 2, 3]);
+            world.converge(&[0, 1, 2, 3]);
             assert_eq!(world.nodes[1].in_use, KeysInUse::only(key(byte)));
         }
     }

@@ -14,7 +14,7 @@ use zstd::bulk::{Compressor, Decompressor};
 
 use self::bulk::Bulk;
 use super::context::{Run, Sums};
-use super::list::{counted, list};
+use super::list::{list, with_item_budget};
 use super::merkle::{ShortId, Sum};
 use crate::model::member::StoreSummary;
 use crate::model::{Dot, Header, Key, Record, Timestamp};
@@ -379,7 +379,7 @@ pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 /// total.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, WireError> {
     let config = bincode::config::standard().with_limit::<{ FRAME_BYTES_MAX + (1 << 20) }>();
-    let decoded = counted(|| bincode::serde::decode_from_slice(bytes, config));
+    let decoded = with_item_budget(|| bincode::serde::decode_from_slice(bytes, config));
     let (message, used) = decoded.map_err(|error| WireError(error.to_string()))?;
     if used == bytes.len() { Ok(message) } else { Err(WireError("trailing bytes".to_owned())) }
 }

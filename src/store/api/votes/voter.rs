@@ -272,7 +272,7 @@ impl Votes<'_> {
             RequestKind::Read(register) => {
                 let seen = self.seen(&self.view().config, *register);
                 let votes = self.state().committed.lock();
-                let shown = VoterReply::Shown(votes.get(*register).show(seen), None);
+                let shown = VoterReply::Shown(votes.get(*register).summary(seen), None);
                 Some(if votes.serves(request.config, me) { shown } else { VoterReply::Unable })
             }
             RequestKind::Registers(prefix) => {

@@ -114,7 +114,8 @@ impl Net {
 #[test]
 fn a_connected_member_is_probed_but_is_shown_as_alive_whatever_the_result() {
     let mut net = Net::connected_pair();
-    let verdicts = |net: &Net| [1, 2].map(|at| net.nodes[&at].machine.heard().next().unwrap().1);
+    let verdicts =
+        |net: &Net| [1, 2].map(|at| net.nodes[&at].machine.gossiped_members().next().unwrap().1);
     net.nodes.get_mut(&2).unwrap().island = 1;
     net.run_until(10, "the probes fail", |net| verdicts(net) == [MemberState::Down; 2]);
     net.run(30);

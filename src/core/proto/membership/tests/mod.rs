@@ -349,7 +349,7 @@ fn all_nodes_can_restart_at_once_and_know_each_other_from_before() {
 }
 
 /// This also confirms that foca 2.0.0 still sends the false message. If it stops, remove the
-/// workaround in [`Membership::undead`].
+/// workaround in [`Membership::filter_turn_undead`].
 #[test]
 fn a_refuted_suspicion_does_not_kill() {
     let mut net = Net::cluster(2, 1, 0.0);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use self::task::{SessionTask, rest_of};
+use self::task::{SessionTask, resume_task};
 use super::replica::{Fallible, ListedRecord, Replica, SessionError, SessionLimits, Step};
 use crate::model::member::StoreSummary;
 use crate::model::{Dot, Key, Record};
@@ -50,7 +50,7 @@ enum Phase {
 /// same store to every call, and expect these calls to block on it.
 ///
 /// Pass each response to [`Self::handle`]. After a merge, pass the keys that ended up absent to
-/// [`Self::tell_absent`], and those with a newer local record to [`Self::tell_newer`]. Only the
+/// [`Self::queue_absent`], and those with a newer local record to [`Self::queue_newer`]. Only the
 /// headers of large values are sent, and each side has to fetch the values that it lacks before the
 /// session counts as complete.
 ///
@@ -167,7 +167,7 @@ impl Initiator {
                 }
             }
         };
-        Ok(Step::Send(self.under_way(request)))
+        Ok(Step::Send(self.mark_in_flight(request)))
     }
 
     /// Handles the response to the pending request.
@@ -219,7 +219,7 @@ impl Initiator {
         }
         let all = all_keys();
         let level = self.cutting_level(replica, &all);
-        self.settle(replica, all, mine.count, theirs.count, level + 1)
+        self.queue_difference(replica, all, mine.count, theirs.count, level + 1)
     }
 
     /// Returns the lowest level at which the range's local blocks fit in one frame.
@@ -230,7 +230,7 @@ impl Initiator {
 
     /// Queues the next task for a differing range that was last cut at `level`. `mine` and `theirs`
     /// are the record counts on each side.
-    fn settle<R: Replica>(
+    fn queue_difference<R: Replica>(
         &mut self,
         replica: &R,
         range: Range,
@@ -275,7 +275,7 @@ impl Initiator {
                         continue;
                     }
                     let Differing { range, mine, theirs } = differing;
-                    self.settle(replica, range, mine, theirs, level)?;
+                    self.queue_difference(replica, range, mine, theirs, level)?;
                 }
                 Ok(())
             }
@@ -341,7 +341,7 @@ impl Initiator {
         let resume = batch.resume.clone();
         // The ids only serve to filter local records, and computing them is expensive.
         let theirs = if mine.is_empty() { BTreeSet::new() } else { ids_of(replica, &batch) };
-        self.take(replica, batch)?;
+        self.queue_records(replica, batch)?;
         if wanted.mode == WantedMode::Only && (resume.is_some() || !unknown.is_empty()) {
             // A requested record may have been replaced anywhere in the range. Asking by id again
             // could keep missing a key that changes constantly.
@@ -358,7 +358,7 @@ impl Initiator {
             if from <= wanted.range.from {
                 return Err(SessionError::Malformed("the response made no progress".to_owned()));
             }
-            self.tasks.push(rest_of(&wanted, &mine, from));
+            self.tasks.push(resume_task(&wanted, &mine, from));
         }
         if !keys.is_empty() {
             self.tasks.push(SessionTask::Send { keys, theirs });
@@ -367,7 +367,7 @@ impl Initiator {
     }
 
     /// Validates records and queues them for merging.
-    fn take<R: Replica>(&mut self, replica: &R, batch: RecordBatch) -> Fallible<(), R> {
+    fn queue_records<R: Replica>(&mut self, replica: &R, batch: RecordBatch) -> Fallible<(), R> {
         let RecordBatch { records, headers, .. } = batch;
         let present = headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
         self.tally.records_received += (records.len() + present.clone().count()) as u64;
@@ -392,7 +392,7 @@ impl Initiator {
 
     /// Queues a notice that these keys are absent locally, because this node has already seen and
     /// discarded the records that the responder sent.
-    pub fn tell_absent(&mut self, keys: &[Key]) {
+    pub fn queue_absent(&mut self, keys: &[Key]) {
         for keys in keys.chunks(self.limits.ids_max) {
             self.tasks.push(SessionTask::Send { keys: keys.to_vec(), theirs: BTreeSet::new() });
         }
@@ -400,7 +400,7 @@ impl Initiator {
 
     /// Makes sure that the responder hears of these keys, for which it has sent an older record than
     /// the local one. A listing would miss a tombstone that is dropped before its turn comes.
-    pub fn tell_newer(&mut self, keys: &[Key]) {
+    pub fn queue_newer(&mut self, keys: &[Key]) {
         self.owed.extend(keys.iter().cloned());
     }
 

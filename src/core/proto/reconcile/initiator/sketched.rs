@@ -22,7 +22,7 @@ const SYMBOLS_ESTIMATE: usize = 512;
 const TRIES_MAX: u8 = 5;
 
 /// Returns a likely upper bound on the difference after a sketch of this size failed to decode.
-fn at_most(estimated: u64, symbols: usize) -> u64 {
+fn difference_bound(estimated: u64, symbols: usize) -> u64 {
     estimated.saturating_add(estimated / 8).max(symbols as u64 * 3 / 4)
 }
 
@@ -70,7 +70,7 @@ impl Initiator {
             }
             (Some(SessionTask::WantSketched(mut sketched)), Response::Undecoded(elements)) => {
                 sketched.tries += 1;
-                let elements = at_most(elements, sketched.symbols);
+                let elements = difference_bound(elements, sketched.symbols);
                 self.want_sketched(replica, sketched, elements)
             }
             (
@@ -83,12 +83,12 @@ impl Initiator {
                     self.cut_all(replica);
                     return Ok(());
                 };
-                self.take_keys(replica, batch, rest, mine)
+                self.receive_keys(replica, batch, rest, mine)
             }
             (Some(SessionTask::WantKeys { keys, mine }), Response::Decoded { batch, rest, .. })
                 if rest.len() < keys.len() =>
             {
-                self.take_keys(replica, batch, rest, mine)
+                self.receive_keys(replica, batch, rest, mine)
             }
             _ => Err(SessionError::unexpected()),
         }
@@ -133,7 +133,7 @@ impl Initiator {
                 let finer = level.saturating_sub(1);
                 let most = self.limits.finer_blocks_max();
                 let is_finest = finer == 0 || replica.boundaries(finer, &[], None, most) == most;
-                let symbols = Sketch::symbols_for(at_most(elements, theirs.symbols()));
+                let symbols = Sketch::symbols_for(difference_bound(elements, theirs.symbols()));
                 if share < 8 && !is_finest {
                     let symbols = SYMBOLS_ESTIMATE;
                     self.tasks.push(SessionTask::Sketch { level: finer, symbols, tries: 1 });
@@ -236,7 +236,7 @@ impl Initiator {
 
     /// Handles records that only the responder has. `rest` lists those that didn't fit, and `mine`
     /// lists the local records that the responder is missing.
-    fn take_keys<R: Replica>(
+    fn receive_keys<R: Replica>(
         &mut self,
         replica: &R,
         batch: RecordBatch,
@@ -244,7 +244,7 @@ impl Initiator {
         mine: Vec<Key>,
     ) -> Fallible<(), R> {
         let theirs = super::ids_of(replica, &batch);
-        self.take(replica, batch)?;
+        self.queue_records(replica, batch)?;
         // Don't send a record until the responder's version of the same key has arrived.
         let (later, now) = mine.into_iter().partition(|key| rest.binary_search(key).is_ok());
         if !rest.is_empty() {

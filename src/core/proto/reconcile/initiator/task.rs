@@ -76,7 +76,7 @@ impl SessionTask {
 }
 
 /// Builds the task that resumes a [`WantedMode::AllBut`] request at `from`.
-pub(super) fn rest_of(wanted: &Wanted, mine: &[Key], from: Bytes) -> SessionTask {
+pub(super) fn resume_task(wanted: &Wanted, mine: &[Key], from: Bytes) -> SessionTask {
     let done = mine.iter().take_while(|key| *key.as_bytes() < *from).count();
     let ids = wanted.ids.iter().skip(done).copied().collect();
     let mine = mine.iter().skip(done).cloned().collect();
@@ -174,11 +174,11 @@ impl Initiator {
         let is_last = !self.waiting && self.to_apply.is_empty() && self.headers.is_empty();
         let want = self.tasks.pop_if(|task| is_last && matches!(task, SessionTask::Want { .. }))?;
         let request = self.ask_want(want);
-        Some(self.under_way(request))
+        Some(self.mark_in_flight(request))
     }
 
     /// Marks a request as in flight.
-    pub(super) fn under_way(&mut self, request: Request) -> Request {
+    pub(super) fn mark_in_flight(&mut self, request: Request) -> Request {
         self.tally.rounds += 1;
         self.waiting = true;
         self.debug_check();

@@ -487,7 +487,7 @@ fn the_responder_hears_of_a_newer_record_that_is_dropped_during_the_session() {
                 initiator.handle(&mine, carry_out(&mut theirs, reply)).unwrap();
             }
             Step::Apply(_) | Step::ApplyHeaders(_) => {
-                initiator.tell_newer(&[key(0)]);
+                initiator.queue_newer(&[key(0)]);
                 mine.records.remove(&key(0));
                 mine.rebuild();
             }
