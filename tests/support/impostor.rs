@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kvs_cluster::gossip::{Gossip, GossipSocket};
-use kvs_cluster::peer::{Bound, Endpoint, Link, Stream, StreamKind};
+use kvs_cluster::peer::{BoundSocket, Endpoint, Link, Stream, StreamKind};
 use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Member, MemberState, NodeId};
 use kvs_core::proto::seal::Keyring;
@@ -41,7 +41,7 @@ impl Impostor {
         let config = config.expect("a configuration");
         let (clock, metrics, secret) = (Clock::system(), Metrics::new(), secret(testbed));
         let socket = GossipSocket::bind(([127, 0, 0, 1], 0).into()).expect("a socket");
-        let bound = Bound::new(&config.peer, name, &clock).expect("a certificate");
+        let bound = BoundSocket::new(&config.peer, name, &clock).expect("a certificate");
         let me = Member {
             id: NodeId::from_bytes(*clock.uuid().as_bytes()),
             name: name.to_owned(),

@@ -138,7 +138,7 @@ impl Driver {
                 }
                 () = stop.cancelled() => break,
                 // Poll these before the socket so that a flood cannot stop a node from connecting.
-                seeds = self.seeds.next(eager, |id| self.machine.is_connected_to(id)) => {
+                seeds = self.seeds.next_pings(eager, |id| self.machine.is_connected_to(id)) => {
                     let now = self.now();
                     for seed in seeds {
                         self.machine.discover(now, seed);
@@ -179,7 +179,7 @@ impl Driver {
 
     fn handle(&mut self, received: &Received) {
         let Received { bytes: sealed, from, at } = received;
-        self.count("received", sealed.len());
+        self.count_datagram("received", sealed.len());
         if *sealed == probe::REQUEST {
             // If this fails, the site asks again.
             let _ = self.io.socket.send(*from, *at, &probe::WRONG_PORT);
@@ -220,7 +220,7 @@ impl Driver {
         while let Some(found) = self.machine.poll_found() {
             let is_own = found.member.id == self.io.me.id;
             if found.round_trip.is_some() {
-                self.seeds.answered(found.at, &found.member, is_own);
+                self.seeds.on_answer_from(found.at, &found.member, is_own);
             }
             if !is_own {
                 // If the queue is full, the next discovery ping finds the member again.
@@ -244,14 +244,14 @@ impl Driver {
         for seal in seals {
             let sealed = seal.seal(self.io.clock.random(), plain);
             match self.io.socket.send(to, from, &sealed) {
-                Ok(()) => self.count("sent", sealed.len()),
+                Ok(()) => self.count_datagram("sent", sealed.len()),
                 // The protocol tolerates lost datagrams.
                 Err(error) => tracing::debug!("cannot send gossip to {to}: {error}"),
             }
         }
     }
 
-    fn count(&self, direction: &'static str, bytes: usize) {
+    fn count_datagram(&self, direction: &'static str, bytes: usize) {
         let labels = [("direction", direction)];
         self.io.metrics.gossip_datagrams.get_or_create(&labels).inc();
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
@@ -259,13 +259,13 @@ impl Driver {
     }
 
     fn publish(&mut self) {
-        show(&self.io.seeds, self.seeds.answers());
-        show(&self.io.syncing_members, self.machine.syncing());
+        send_if_changed(&self.io.seeds, self.seeds.statuses());
+        send_if_changed(&self.io.syncing_members, self.machine.syncing());
         let now = self.now();
         let mut members = self.machine.members();
         // News of a retirement must not add a member to the list, not even for a moment.
         members.retain(|(Member { id, .. }, _)| {
-            let is_old_news = !self.tracker.lists(*id) && self.machine.is_retired(*id);
+            let is_old_news = !self.tracker.contains(*id) && self.machine.is_retired(*id);
             if is_old_news {
                 self.machine.forget(*id);
             }
@@ -274,7 +274,7 @@ impl Driver {
         self.tracker.update(members, now, self.io.clock.now());
         let is_retired = |id| self.machine.is_retired(id);
         for Member { name, id, .. } in
-            self.tracker.forget(self.io.me.id, self.io.settings.forget_after, is_retired)
+            self.tracker.remove_departed(self.io.me.id, self.io.settings.forget_after, is_retired)
         {
             tracing::info!(
                 "removed member {name} ({id}): retired, replaced, or absent for longer than gossip.forget_after"
@@ -287,9 +287,9 @@ impl Driver {
         }
         self.save_at =
             now + (self.io.settings.forget_after / ABSENCE_STEPS).max(Duration::from_secs(1));
-        show(&self.io.known, self.tracker.known());
-        show(&self.io.since, self.tracker.since());
-        show(&self.io.members, members.clone());
+        send_if_changed(&self.io.known, self.tracker.known());
+        send_if_changed(&self.io.since, self.tracker.since());
+        send_if_changed(&self.io.members, members.clone());
         for (name, state) in [
             ("alive", MemberState::Alive),
             ("suspect", MemberState::Suspect),
@@ -309,7 +309,7 @@ impl Driver {
         error: &dyn std::fmt::Display,
     ) {
         self.io.metrics.gossip_dropped.get_or_create(&[("reason", reason)]).inc();
-        self.seeds.dropped(from, &error.to_string());
+        self.seeds.on_dropped_datagram(from, &error.to_string());
         self.dropped += 1;
         let now = self.io.clock.instant();
         if self.drops_logged_at.is_some_and(|last| now < last + DROPS_LOGGED_EVERY) {
@@ -333,7 +333,7 @@ impl Driver {
 }
 
 /// Publishes `now` if it differs from the current value.
-fn show<T: PartialEq>(watch: &watch::Sender<T>, now: T) {
+fn send_if_changed<T: PartialEq>(watch: &watch::Sender<T>, now: T) {
     if *watch.borrow() != now {
         watch.send_replace(now);
     }

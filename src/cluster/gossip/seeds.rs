@@ -15,7 +15,7 @@ use kvs_core::model::{Member, NodeId};
 use kvs_runtime::clock::Clock;
 
 /// For this many probe periods after the start, every seed is tried in every period. Later they
-/// take turns.
+/// are tried round-robin.
 const STARTING_PERIODS: u32 = 10;
 /// The number of probe periods between attempts while this node has no connection, and while it has
 /// one. Attempts never stop, because a seed may be the only bridge to another part of the cluster.
@@ -33,12 +33,12 @@ pub(super) struct Seeds {
     aliases: BTreeSet<SocketAddr>,
     /// The member that last answered at each address.
     members: BTreeMap<SocketAddr, NodeId>,
-    /// The number of turns that the addresses have taken.
-    turns: usize,
+    /// Picks the next address to try.
+    round_robin: usize,
     period: Duration,
     clock: Clock,
     /// Fires at the end of the probe period. It is stored here, like `lookup`, because every
-    /// incoming datagram cancels [`Seeds::next`].
+    /// incoming datagram cancels [`Seeds::next_pings`].
     tick: BoxFuture<'static, ()>,
     ticks: u32,
     lookup: Option<BoxFuture<'static, Vec<(usize, LookedUp)>>>,
@@ -70,7 +70,7 @@ impl Seed {
         self.addresses.iter().copied().filter(|it| it.is_ipv4() == own.is_ipv4()).collect()
     }
 
-    fn note_answer(&mut self) {
+    fn on_answer(&mut self) {
         self.problem = None;
         self.locked_for = 0;
         self.has_answered = true;
@@ -99,7 +99,7 @@ impl Seeds {
             own,
             aliases: BTreeSet::new(),
             members: BTreeMap::new(),
-            turns: 0,
+            round_robin: 0,
             period,
             clock,
             tick: Box::pin(sleep(Duration::ZERO)),
@@ -110,7 +110,7 @@ impl Seeds {
 
     /// Waits until pings are due and returns their addresses. They are more frequent if `eager`,
     /// and skip the members that this node `is_connected` to. Cancel-safe.
-    pub(super) async fn next(
+    pub(super) async fn next_pings(
         &mut self,
         eager: bool,
         is_connected: impl Fn(NodeId) -> bool,
@@ -119,7 +119,7 @@ impl Seeds {
             let due = tokio::select! { biased;
                 Some(found) = OptionFuture::from(self.lookup.as_mut()) => {
                     self.lookup = None;
-                    self.take(found)
+                    self.apply_lookups(found)
                 }
                 () = &mut self.tick => {
                     self.tick = Box::pin(self.clock.tick(self.period));
@@ -145,7 +145,7 @@ impl Seeds {
         for seed in &mut self.all {
             let addresses = seed.addresses_in_family_of(self.own);
             if !addresses.is_empty() && addresses.iter().all(|it| connected.contains(it)) {
-                seed.note_answer();
+                seed.on_answer();
             }
         }
         let ticks = self.ticks;
@@ -166,8 +166,8 @@ impl Seeds {
         if is_starting || addresses.is_empty() {
             return addresses;
         }
-        self.turns = self.turns.wrapping_add(1);
-        vec![addresses.swap_remove(self.turns % addresses.len())]
+        self.round_robin = self.round_robin.wrapping_add(1);
+        vec![addresses.swap_remove(self.round_robin % addresses.len())]
     }
 
     fn look_up_names(&mut self) {
@@ -191,7 +191,7 @@ impl Seeds {
     }
 
     /// Stores the results of the lookups, and returns the addresses that are new.
-    fn take(&mut self, found: Vec<(usize, LookedUp)>) -> Vec<SocketAddr> {
+    fn apply_lookups(&mut self, found: Vec<(usize, LookedUp)>) -> Vec<SocketAddr> {
         let is_own = |address: &SocketAddr| *address == self.own || self.aliases.contains(address);
         let mut new = Vec::new();
         for (at, looked_up) in found {
@@ -214,7 +214,7 @@ impl Seeds {
     }
 
     /// Records that `member`, which may be this node, has answered a ping to `address`.
-    pub(super) fn answered(&mut self, address: SocketAddr, member: &Member, is_own: bool) {
+    pub(super) fn on_answer_from(&mut self, address: SocketAddr, member: &Member, is_own: bool) {
         for seed in self.all.iter_mut().filter(|seed| seed.addresses.contains(&address)) {
             if is_own {
                 seed.names_own = true;
@@ -226,12 +226,12 @@ impl Seeds {
             if member.gossip == address {
                 self.members.insert(address, member.id);
             }
-            seed.note_answer();
+            seed.on_answer();
         }
     }
 
     /// Records that a datagram from `from` was dropped.
-    pub(super) fn dropped(&mut self, from: SocketAddr, why: &str) {
+    pub(super) fn on_dropped_datagram(&mut self, from: SocketAddr, why: &str) {
         for seed in self.all.iter_mut().filter(|seed| seed.addresses.contains(&from)) {
             seed.problem = Some(format!("its datagram was dropped: {why}"));
             seed.locked_for = ATTEMPTS_MAX;
@@ -239,7 +239,7 @@ impl Seeds {
     }
 
     /// Returns the status of every seed other than this node.
-    pub(super) fn answers(&self) -> Vec<SeedAnswer> {
+    pub(super) fn statuses(&self) -> Vec<SeedAnswer> {
         let mut answers = Vec::new();
         for seed in &self.all {
             let addresses = seed.addresses_in_family_of(self.own);
@@ -284,19 +284,23 @@ mod tests {
     async fn a_seed_is_unresponsive_after_three_unanswered_pings() {
         let mut seeds = seeds();
         let errors = |seeds: &Seeds| -> Vec<_> {
-            seeds.answers().into_iter().map(|answer| answer.error).collect()
+            seeds.statuses().into_iter().map(|answer| answer.error).collect()
         };
-        assert_eq!(seeds.next(true, |_| false).await, [address(2), address(3)], "not this node");
-        seeds.answered(address(2), &member(2, address(2)), false);
-        seeds.dropped(address(3), "another key");
+        assert_eq!(
+            seeds.next_pings(true, |_| false).await,
+            [address(2), address(3)],
+            "not this node"
+        );
+        seeds.on_answer_from(address(2), &member(2, address(2)), false);
+        seeds.on_dropped_datagram(address(3), "another key");
         let dropped = Some("its datagram was dropped: another key".to_owned());
         assert_eq!(errors(&seeds), [None, dropped]);
-        assert!(seeds.answers()[1].is_locked);
+        assert!(seeds.statuses()[1].is_locked);
         for _ in 0..ATTEMPTS_MAX {
-            seeds.next(true, |_| false).await;
+            seeds.next_pings(true, |_| false).await;
         }
         assert_eq!(errors(&seeds)[0].as_deref(), Some("no answer"));
-        assert!(!seeds.answers()[1].is_locked, "it may be gone");
+        assert!(!seeds.statuses()[1].is_locked, "it may be gone");
     }
 
     #[tokio::test(start_paused = true)]
@@ -305,30 +309,30 @@ mod tests {
         seeds.all[0].addresses.push("[::1]:2".parse().unwrap());
         // The second seed also names another node, which is down and may have data.
         seeds.all[1].addresses.push(address(4));
-        seeds.answered(address(2), &member(2, address(2)), false);
-        seeds.answered(address(3), &member(3, address(3)), false);
+        seeds.on_answer_from(address(2), &member(2, address(2)), false);
+        seeds.on_answer_from(address(3), &member(3, address(3)), false);
         for is_connected in [false, true] {
             for _ in 0..ATTEMPTS_MAX {
-                seeds.next(true, |_| is_connected).await;
+                seeds.next_pings(true, |_| is_connected).await;
             }
-            let answering: Vec<_> = seeds.answers().iter().map(|it| it.error.is_none()).collect();
+            let answering: Vec<_> = seeds.statuses().iter().map(|it| it.error.is_none()).collect();
             assert_eq!(answering, [is_connected, false]);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn seeds_take_turns_after_the_start_unless_they_are_connected_or_this_node() {
+    async fn seeds_are_tried_round_robin_after_the_start_unless_they_are_connected_or_this_node() {
         let mut seeds = seeds();
         for _ in 0..STARTING_PERIODS {
-            seeds.next(true, |_| false).await;
+            seeds.next_pings(true, |_| false).await;
         }
-        assert_eq!(seeds.next(true, |_| false).await, [address(3)]);
-        assert_eq!(seeds.next(true, |_| false).await, [address(2)]);
-        seeds.answered(address(3), &member(3, address(3)), false);
+        assert_eq!(seeds.next_pings(true, |_| false).await, [address(3)]);
+        assert_eq!(seeds.next_pings(true, |_| false).await, [address(2)]);
+        seeds.on_answer_from(address(3), &member(3, address(3)), false);
         for _ in 0..2 {
-            assert_eq!(seeds.next(false, |_| true).await, [address(2)]);
+            assert_eq!(seeds.next_pings(false, |_| true).await, [address(2)]);
         }
-        seeds.answered(address(2), &member(1, address(2)), true);
-        assert_eq!(seeds.answers().len(), 1);
+        seeds.on_answer_from(address(2), &member(1, address(2)), true);
+        assert_eq!(seeds.statuses().len(), 1);
     }
 }

@@ -61,7 +61,7 @@ impl MemberTracker {
     ///
     /// The last one besides `me` stays if it has merely fallen silent. Sites depend on knowing whether
     /// it is gone for good, and an operator can only retire a member that is listed.
-    pub(super) fn forget(
+    pub(super) fn remove_departed(
         &mut self,
         me: NodeId,
         most: Duration,
@@ -85,7 +85,7 @@ impl MemberTracker {
         overdue
     }
 
-    pub(super) fn lists(&self, id: NodeId) -> bool {
+    pub(super) fn contains(&self, id: NodeId) -> bool {
         self.rows.contains_key(&id)
     }
 
@@ -127,7 +127,8 @@ mod tests {
         let id = member.id;
         let now = Duration::from_secs(seconds);
         tracker.update(vec![(member, state), (other, Alive)], now, Timestamp::saturating(wall));
-        let forgotten = tracker.forget(NodeId::from_u128(1), Duration::from_secs(100), |_| false);
+        let forgotten =
+            tracker.remove_departed(NodeId::from_u128(1), Duration::from_secs(100), |_| false);
         assert_eq!(forgotten.len() + tracker.known().len(), 2);
         tracker
             .members()

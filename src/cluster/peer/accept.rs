@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use super::framing::{Counters, HELLO_BYTES_MAX, Stream};
 use super::limits::FrameBudget;
 use super::rejection::{ConnectError, Reason, Rejection, RejectionLog, printable};
-use super::tls::chain;
+use super::tls::peer_chain;
 use super::trust::Trust;
 use super::{Link, hello, tls};
 use kvs_core::model::Member;
@@ -55,28 +55,28 @@ pub(super) async fn authenticate(
     let connection = match timeout(HANDSHAKE_MAX, handshake).await {
         Ok(Ok(connection)) => connection,
         Ok(Err(error)) => {
-            shared.rejections.note(address, &rejection_of(&error)?);
+            shared.rejections.record(address, &classify_rejection(&error)?);
             return None;
         }
         Err(_) => {
-            shared.rejections.note(address, &late());
+            shared.rejections.record(address, &late());
             return None;
         }
     };
     let within = GREETING_MAX + 4 * connection.rtt();
-    let greeted = match timeout(within, greet(shared, &connection)).await {
+    let greeted = match timeout(within, accept_handshake(shared, &connection)).await {
         Ok(greeted) => greeted,
         Err(_) => Err(late().into()),
     };
     match greeted {
         Ok(from) => {
-            let certificate = chain(&connection).first().map(|der| blake3::hash(der).into());
-            let open = shared.enter(certificate.unwrap_or_default(), connection.clone());
+            let certificate = peer_chain(&connection).first().map(|der| blake3::hash(der).into());
+            let open = shared.register(certificate.unwrap_or_default(), connection.clone());
             tracing::debug!("{} connected from {address}", from.name);
             return Some((connection, from, open));
         }
         Err(ConnectError::Rejected(rejection)) => {
-            shared.rejections.note(address, &rejection);
+            shared.rejections.record(address, &rejection);
             rejection.close(&connection);
         }
         Err(ConnectError::RejectedByPeer(why) | ConnectError::Lost(why)) => {
@@ -87,7 +87,7 @@ pub(super) async fn authenticate(
 }
 
 /// Classifies a failed handshake. Returns `None` if the connection was simply lost.
-fn rejection_of(error: &ConnectionError) -> Option<Rejection> {
+fn classify_rejection(error: &ConnectionError) -> Option<Rejection> {
     let advice = "give both nodes certificates from the same CA (`kvs cert node NAME`) and the \
                   same ca.pem, and check their clocks";
     let tls = |said: String| Rejection::new(Reason::Tls, format!("{said}; {advice}"));
@@ -99,7 +99,7 @@ fn rejection_of(error: &ConnectionError) -> Option<Rejection> {
             Some(tls(format!("this node rejected the peer's certificate ({e})")))
         }
         ConnectionError::ConnectionClosed(e) if is_crypto(e.error_code) => {
-            let why = alert(e.error_code);
+            let why = describe_alert(e.error_code);
             Some(tls(format!("the peer rejected this node's certificate ({why})")))
         }
         ConnectionError::TransportError(_) | ConnectionError::VersionMismatch => {
@@ -115,7 +115,7 @@ fn rejection_of(error: &ConnectionError) -> Option<Rejection> {
 }
 
 /// Describes a TLS alert (RFC 8446, section 6), spelling out the ones an operator can fix.
-fn alert(code: TransportErrorCode) -> String {
+fn describe_alert(code: TransportErrorCode) -> String {
     let number = u64::from(code).checked_sub(CRYPTO_ERRORS.start).map(u8::try_from);
     match number.and_then(Result::ok).map(AlertDescription::from) {
         Some(AlertDescription::CertificateExpired) => {
@@ -137,11 +137,14 @@ pub(super) fn is_crypto(code: TransportErrorCode) -> bool {
 }
 
 fn certified_names(connection: &Connection) -> Vec<String> {
-    chain(connection).first().map(|der| certificate::dns_names(der)).unwrap_or_default()
+    peer_chain(connection).first().map(|der| certificate::dns_names(der)).unwrap_or_default()
 }
 
 /// Exchanges proofs of the cluster secret and then hellos. The peer goes first each time.
-async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Member, ConnectError> {
+async fn accept_handshake(
+    shared: &EndpointShared,
+    connection: &Connection,
+) -> Result<Member, ConnectError> {
     // Close the connection before dropping the stream, or the peer would never see the reason.
     let close = |failure: ConnectError| {
         if let ConnectError::Rejected(rejection) = &failure {
@@ -158,16 +161,16 @@ async fn greet(shared: &EndpointShared, connection: &Connection) -> Result<Membe
     hello::send_proof(key, Side::Acceptor, connection, &mut writer).await?;
     let counters = Counters::new(&shared.metrics, "hello");
     let mut stream = Stream::new(reader, writer, &counters);
-    answer(shared, connection, &mut stream).await.map_err(close)
+    exchange_hellos(shared, connection, &mut stream).await.map_err(close)
 }
 
-async fn answer(
+async fn exchange_hellos(
     shared: &EndpointShared,
     connection: &Connection,
     stream: &mut Stream,
 ) -> Result<Member, ConnectError> {
     let peer = read_hello(stream, shared, connection).await?;
-    stream.put(&shared.own_bytes, None).await?;
+    stream.write_frame(&shared.own_bytes, None).await?;
     stream.finish().await.map_err(|e| ConnectError::Lost(e.to_string()))?;
     Ok(peer)
 }
@@ -179,7 +182,7 @@ pub(super) async fn read_hello(
     connection: &Connection,
 ) -> Result<Member, ConnectError> {
     stream.bytes_max = HELLO_BYTES_MAX;
-    let Some(frame) = stream.next(None).await? else {
+    let Some(frame) = stream.read_frame(None).await? else {
         return Err(
             Rejection::new(Reason::Malformed, "the first stream ended without a hello").into()
         );
@@ -222,7 +225,7 @@ impl EndpointShared {
 
     /// Records an accepted connection under the hash of its certificate, and closes the oldest one
     /// if there are now too many.
-    fn enter(
+    fn register(
         self: &Arc<Self>,
         certificate: [u8; 32],
         connection: Connection,
@@ -256,7 +259,7 @@ pub(super) struct AcceptedConnection {
 impl Drop for AcceptedConnection {
     fn drop(&mut self) {
         let mut open = self.shared.open.lock();
-        // `enter` may have evicted this connection already.
+        // `register` may have evicted this connection already.
         if let Some(SameCertificate { connections, .. }) = open.get_mut(&self.certificate) {
             connections.retain(|connection| connection.stable_id() != self.id);
             if connections.is_empty() {

@@ -45,7 +45,7 @@ pub(super) struct FrameBudget {
 /// A memory reservation, released on drop.
 pub(super) type FramePermit = [OwnedSemaphorePermit; 2];
 
-fn budget(bytes: usize) -> Arc<Semaphore> {
+fn byte_semaphore(bytes: usize) -> Arc<Semaphore> {
     Arc::new(Semaphore::new(units(bytes)))
 }
 
@@ -56,9 +56,9 @@ fn units(bytes: usize) -> usize {
 impl Default for FrameBudget {
     fn default() -> Self {
         Self {
-            share: budget(PEER_FRAMES * FRAME_BYTES_MAX),
-            small: budget(SMALL_FRAMES_BYTES),
-            large: budget(ALL_FRAMES * FRAME_BYTES_MAX),
+            share: byte_semaphore(PEER_FRAMES * FRAME_BYTES_MAX),
+            small: byte_semaphore(SMALL_FRAMES_BYTES),
+            large: byte_semaphore(ALL_FRAMES * FRAME_BYTES_MAX),
         }
     }
 }
@@ -66,12 +66,12 @@ impl Default for FrameBudget {
 impl FrameBudget {
     /// Creates a share of the same budgets for another peer.
     pub(super) fn share(&self) -> Self {
-        Self { share: budget(PEER_FRAMES * FRAME_BYTES_MAX), ..self.clone() }
+        Self { share: byte_semaphore(PEER_FRAMES * FRAME_BYTES_MAX), ..self.clone() }
     }
 
     /// Waits until `bytes` can be reserved. `bytes` must not exceed [`FRAME_BYTES_MAX`].
     #[expect(clippy::expect_used, reason = "nothing closes the semaphores")]
-    pub(super) async fn take(&self, bytes: usize) -> FramePermit {
+    pub(super) async fn acquire(&self, bytes: usize) -> FramePermit {
         let units = u32::try_from(units(bytes)).unwrap_or(u32::MAX);
         let own = self.share.clone().acquire_many_owned(units).await;
         let common = if bytes <= SMALL_BYTES_MAX { &self.small } else { &self.large };
@@ -112,13 +112,13 @@ impl Handshakes {
     }
 
     /// Returns whether `address` must be validated (QUIC retry) before it gets another slot.
-    pub(super) fn need_proof(&self, address: IpAddr) -> bool {
+    pub(super) fn needs_retry(&self, address: IpAddr) -> bool {
         let (all, own) = count(&self.addresses.lock(), client_network(address));
         all >= self.max / 2 || own >= self.per_address_max / 2
     }
 
     /// Takes a slot, or returns `None` if a limit has been reached.
-    pub(super) fn begin(&self, address: IpAddr) -> Option<Handshake> {
+    pub(super) fn try_acquire(&self, address: IpAddr) -> Option<Handshake> {
         let address = client_network(address);
         let mut addresses = self.addresses.lock();
         let (all, own) = count(&addresses, address);
@@ -155,13 +155,16 @@ mod tests {
         let greedy = budget.share();
         let modest = budget.share();
         let mut held = Vec::new();
-        while let Some(permit) = greedy.take(FRAME_BYTES_MAX).now_or_never() {
+        while let Some(permit) = greedy.acquire(FRAME_BYTES_MAX).now_or_never() {
             held.push(permit);
         }
         assert_eq!(held.len(), PEER_FRAMES);
-        assert!(modest.take(FRAME_BYTES_MAX).now_or_never().is_some());
+        assert!(modest.acquire(FRAME_BYTES_MAX).now_or_never().is_some());
         held.pop();
-        assert!(greedy.take(FRAME_BYTES_MAX).now_or_never().is_some(), "the memory was released");
+        assert!(
+            greedy.acquire(FRAME_BYTES_MAX).now_or_never().is_some(),
+            "the memory was released"
+        );
     }
 
     #[tokio::test]
@@ -170,7 +173,7 @@ mod tests {
         let peers: Vec<_> = (0..20).map(|_| budget.share()).collect();
         let take = |bytes| {
             let taken =
-                peers.iter().chain(&peers).filter_map(|peer| peer.take(bytes).now_or_never());
+                peers.iter().chain(&peers).filter_map(|peer| peer.acquire(bytes).now_or_never());
             taken.collect::<Vec<_>>()
         };
         let large = take(FRAME_BYTES_MAX);
@@ -182,14 +185,14 @@ mod tests {
     fn handshakes_are_limited_per_address_and_in_total() {
         let all = Handshakes::for_members();
         let many = |address: [u8; 4]| -> Vec<_> {
-            (0..100).map_while(|_| all.begin(address.into())).collect()
+            (0..100).map_while(|_| all.try_acquire(address.into())).collect()
         };
         let first = many([192, 0, 2, 1]);
         assert_eq!(first.len(), HANDSHAKES_PER_ADDRESS_MAX);
-        assert!(all.need_proof([192, 0, 2, 1].into()) && !all.need_proof([192, 0, 2, 2].into()));
+        assert!(all.needs_retry([192, 0, 2, 1].into()) && !all.needs_retry([192, 0, 2, 2].into()));
         let others: Vec<_> = (2..10).map(|last| many([192, 0, 2, last])).collect();
         assert_eq!(others.iter().flatten().count() + first.len(), HANDSHAKES_MAX);
-        assert!(all.need_proof([192, 0, 2, 99].into()) && many([192, 0, 2, 99]).is_empty());
+        assert!(all.needs_retry([192, 0, 2, 99].into()) && many([192, 0, 2, 99]).is_empty());
         drop(first);
         assert_eq!(many([192, 0, 2, 99]).len(), HANDSHAKES_PER_ADDRESS_MAX);
         drop(others);

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use super::accept::{AcceptedConnection, DUPLICATE, EndpointShared, GRACEFUL_CLOSE, SHUTTING_DOWN};
 use super::framing::{Counters, Stream};
 use super::limits::FrameBudget;
-use super::rejection::{Reason, Rejection, printable, turned_away};
+use super::rejection::{Reason, Rejection, hub_rejection, printable};
 use super::{Closed, Link, PeerError, StreamKind, tls};
 use kvs_core::model::Member;
 use kvs_core::proto::release::PROTOCOLS;
@@ -38,17 +38,17 @@ impl QuicLink {
         accepted: Option<AcceptedConnection>,
     ) -> Self {
         shared.trust().watch(&connection, &peer.name);
-        tls::trust(&connection);
+        tls::raise_limits(&connection);
         let peer = peer.seen_at(connection.remote_address().ip().to_canonical());
         let budget =
             accepted.as_ref().map_or_else(|| shared.budget.share(), |it| it.budget.clone());
         let protocol = tls::protocol(&connection).unwrap_or(PROTOCOLS.oldest);
         let link = Self { shared, connection, peer, protocol, budget, accepted };
-        link.count(1);
+        link.add_to_gauge(1);
         link
     }
 
-    fn count(&self, change: i64) {
+    fn add_to_gauge(&self, change: i64) {
         let side = if self.accepted.is_some() { "accepted" } else { "dialed" };
         self.shared.metrics.peer_connections.get_or_create(&[("side", side)]).inc_by(change);
     }
@@ -64,7 +64,7 @@ impl QuicLink {
     async fn read_kind(&self, reader: &mut RecvStream) -> Result<Option<StreamKind>, Rejection> {
         let name = &self.peer.name;
         let mut code = [0];
-        match timeout(stream_wait(&self.connection), reader.read_exact(&mut code)).await {
+        match timeout(stream_timeout(&self.connection), reader.read_exact(&mut code)).await {
             Ok(Ok(())) => StreamKind::from_code(code[0]).map(Some).ok_or_else(|| {
                 let detail = format!("{name:?} opened a stream of unknown kind {code:?}");
                 Rejection::new(Reason::Malformed, detail)
@@ -116,7 +116,7 @@ impl Link for QuicLink {
                         // These only fail if the stream is already closed.
                         let code = VarInt::from_u32(rejection.reason.code());
                         let _ = (writer.reset(code), reader.stop(code));
-                        self.shared.rejections.note(self.connection.remote_address(), &rejection);
+                        self.shared.rejections.record(self.connection.remote_address(), &rejection);
                     }
                 }
             }
@@ -136,17 +136,17 @@ impl Link for QuicLink {
     }
 }
 
-fn stream_wait(connection: &Connection) -> Duration {
+fn stream_timeout(connection: &Connection) -> Duration {
     STREAM_WAIT + 4 * connection.rtt()
 }
 
 pub(super) async fn open_halves(
     connection: &Connection,
 ) -> Result<(SendStream, RecvStream), PeerError> {
-    let opened = timeout(stream_wait(connection), connection.open_bi()).await;
+    let opened = timeout(stream_timeout(connection), connection.open_bi()).await;
     let lost = |why: &str| PeerError::Unreachable(printable(why));
     let opened = opened.map_err(|_| lost("timed out while opening a stream"))?;
-    opened.map_err(|e| turned_away(&e).unwrap_or_else(|| lost(&e.to_string())))
+    opened.map_err(|e| hub_rejection(&e).unwrap_or_else(|| lost(&e.to_string())))
 }
 
 pub(super) async fn accept_halves(
@@ -180,6 +180,6 @@ pub(super) fn received(connection: &Connection) -> u64 {
 impl Drop for QuicLink {
     fn drop(&mut self) {
         self.shared.trust().forget(&self.connection);
-        self.count(-1);
+        self.add_to_gauge(-1);
     }
 }

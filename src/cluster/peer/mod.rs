@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 
-pub use endpoint::{Bound, Endpoint};
+pub use endpoint::{BoundSocket, Endpoint};
 pub use framing::{Counters, FRAME_BYTES_MAX, Stream};
 pub use hello::{decode_member, encode_member};
 use kvs_core::model::{CaHash, HubAddress, Member, SiteKey, Timestamp};

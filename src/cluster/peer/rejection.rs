@@ -124,7 +124,7 @@ impl From<FrameError> for PeerError {
                 Self::Malformed(error.to_string())
             }
             FrameError::Lost(cause) => connection_error(cause)
-                .and_then(turned_away)
+                .and_then(hub_rejection)
                 .unwrap_or_else(|| Self::Unreachable(error.to_string())),
             FrameError::Silent(_)
             | FrameError::Crowded(_)
@@ -146,7 +146,7 @@ fn connection_error(error: &std::io::Error) -> Option<&ConnectionError> {
 }
 
 /// Returns the hub's reason if it has turned this site away.
-pub(super) fn turned_away(error: &ConnectionError) -> Option<PeerError> {
+pub(super) fn hub_rejection(error: &ConnectionError) -> Option<PeerError> {
     let ConnectionError::ApplicationClosed(close) = error else { return None };
     let said = printable(&String::from_utf8_lossy(&close.reason));
     (close.error_code == Reason::Site.code().into()).then_some(PeerError::Rejected(said))
@@ -175,11 +175,11 @@ impl RejectionLog {
         Self { party, window: Mutex::new(LogWindow::new(clock.instant())), clock, metrics }
     }
 
-    pub(super) fn note(&self, address: SocketAddr, rejection: &Rejection) {
+    pub(super) fn record(&self, address: SocketAddr, rejection: &Rejection) {
         let Rejection { reason, detail } = rejection;
         self.metrics.peer_refused.get_or_create(&[("reason", reason.label())]).inc();
         let mut window = self.window.lock();
-        let (admitted, silenced) = window.admit(self.clock.instant());
+        let (admitted, silenced) = window.should_log(self.clock.instant());
         drop(window);
         let party = self.party;
         if silenced > 0 {
@@ -205,7 +205,7 @@ impl LogWindow {
 
     /// Returns whether to log a rejection at `now`, and how many were suppressed if a window has
     /// just ended.
-    fn admit(&mut self, now: Instant) -> (bool, u64) {
+    fn should_log(&mut self, now: Instant) -> (bool, u64) {
         let mut silenced = 0;
         if now.duration_since(self.began) >= LOG_SPAN {
             silenced = self.silenced;
@@ -235,9 +235,9 @@ mod tests {
     fn a_flood_of_rejections_is_logged_at_a_bounded_rate_and_summed_up_later() {
         let start = Clock::system().instant();
         let mut window = LogWindow::new(start);
-        let logged = (0..1000).filter(|_| window.admit(start).0).count();
+        let logged = (0..1000).filter(|_| window.should_log(start).0).count();
         assert_eq!(logged, 10);
-        assert_eq!(window.admit(start + LOG_SPAN), (true, 990));
-        assert_eq!(window.admit(start + LOG_SPAN), (true, 0));
+        assert_eq!(window.should_log(start + LOG_SPAN), (true, 990));
+        assert_eq!(window.should_log(start + LOG_SPAN), (true, 0));
     }
 }

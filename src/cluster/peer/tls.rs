@@ -161,7 +161,7 @@ impl<'a> Files<'a> {
         let then = clock.now().clamp(from, until.max(from));
         self.verify(material, own, then).map_err(|e| self.explain(e, &until.rfc3339()))?;
         if !certificate::contains_name(&certificate::dns_names(own), self.own.name) {
-            return Err(self.unnamed());
+            return Err(self.missing_name_error());
         }
         Ok((from, until))
     }
@@ -183,7 +183,7 @@ impl<'a> Files<'a> {
         Ok(())
     }
 
-    fn unnamed(&self) -> CertificateError {
+    fn missing_name_error(&self) -> CertificateError {
         let name = self.own.name;
         let problem = format!(
             "does not list node.name `{name}` as a subject alternative name; issue a new \
@@ -202,7 +202,7 @@ impl<'a> Files<'a> {
         };
         let problem = match verdict {
             Verdict::NotValidForName | Verdict::NotValidForNameContext { .. } => {
-                return self.unnamed();
+                return self.missing_name_error();
             }
             Verdict::Expired | Verdict::ExpiredContext { .. } => {
                 format!("expired at {valid_until}; {make_node}")
@@ -275,11 +275,11 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
 
     let unfit = |e: quinn::crypto::rustls::NoInitialCipherSuite| Error::General(e.to_string());
     let server = QuicServerConfig::try_from(server).map_err(unfit)?;
-    let server = server_config(server, transport(1, STRANGER_WINDOW_BYTES));
+    let server = server_config(server, transport_config(1, STRANGER_WINDOW_BYTES));
     let client = QuicClientConfig::try_from(client).map_err(unfit)?;
     let mut client = quinn::ClientConfig::new(Arc::new(client));
     // The peer may open streams once it has proven itself.
-    client.transport_config(Arc::new(transport(0, CONNECTION_WINDOW_BYTES)));
+    client.transport_config(Arc::new(transport_config(0, CONNECTION_WINDOW_BYTES)));
     Ok(Tls { server, client, verifier: client_verifier, material })
 }
 
@@ -297,18 +297,18 @@ pub(super) fn server_config(
 }
 
 /// Returns the peer's verified certificate chain, leaf first. Empty until the handshake completes.
-pub(super) fn chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
+pub(super) fn peer_chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = connection.peer_identity().and_then(|any| any.downcast().ok());
     identity.map(|chain| *chain).unwrap_or_default()
 }
 
 /// Raises the stream and window limits once the peer is authenticated.
-pub(super) fn trust(connection: &Connection) {
+pub(super) fn raise_limits(connection: &Connection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));
     connection.set_max_concurrent_bi_streams(VarInt::from_u32(STREAMS_MAX));
 }
 
-pub(super) fn transport(streams_max: u32, window_bytes: u32) -> TransportConfig {
+pub(super) fn transport_config(streams_max: u32, window_bytes: u32) -> TransportConfig {
     // By default, a slow link acknowledges every packet, which adds a twentieth to its traffic.
     // The delay never exceeds the round-trip time or 25 ms, whichever is longer.
     let mut acknowledgements = AckFrequencyConfig::default();
@@ -354,7 +354,7 @@ pub fn check_files(settings: &config::PeerConfig, name: &str, clock: &Clock) -> 
     }
     if let Some(own) = chain.as_ref().and_then(|chain| chain.first()) {
         if !certificate::contains_name(&certificate::dns_names(own), name) {
-            found.take(Err::<(), _>(files.unnamed()));
+            found.take(Err::<(), _>(files.missing_name_error()));
         }
         // A renewal would extend nothing.
         if ca_end != certificate::validity(own).ok().map(|(_, end)| end) {

@@ -12,7 +12,7 @@ use rustls::server::danger::ClientCertVerifier;
 use tokio::time::Instant;
 
 use super::rejection::{Reason, Rejection};
-use super::tls::chain;
+use super::tls::peer_chain;
 use kvs_core::model::Timestamp;
 use kvs_runtime::certificate;
 use kvs_runtime::clock::{Clock, unix_time};
@@ -21,10 +21,10 @@ use kvs_runtime::clock::{Clock, unix_time};
 pub(super) struct Trust {
     verifier: Arc<dyn ClientCertVerifier>,
     clock: Clock,
-    connections: BTreeMap<usize, Watched>,
+    connections: BTreeMap<usize, WatchedConnection>,
 }
 
-struct Watched {
+struct WatchedConnection {
     connection: Connection,
     name: String,
     opened_at: Timestamp,
@@ -33,7 +33,7 @@ struct Watched {
     expires_at: Timestamp,
 }
 
-impl Watched {
+impl WatchedConnection {
     /// Continues from the time of the handshake on the monotonic clock. A node whose wall clock
     /// jumps needs its connections to find that out.
     fn now(&self, clock: &Clock) -> Timestamp {
@@ -48,9 +48,9 @@ impl Trust {
 
     /// Watches the connection to the peer `name` until [`Self::forget`].
     pub(super) fn watch(&mut self, connection: &Connection, name: &str) {
-        let chain = chain(connection);
+        let chain = peer_chain(connection);
         let periods = chain.iter().filter_map(|der| certificate::validity(der).ok());
-        let watched = Watched {
+        let watched = WatchedConnection {
             connection: connection.clone(),
             name: name.to_owned(),
             opened_at: self.clock.now(),
@@ -58,7 +58,7 @@ impl Trust {
             expires_at: periods.map(|(_, until)| until).min().unwrap_or_default(),
         };
         // The handshake may have begun before the CAs were replaced.
-        self.check(&watched);
+        self.close_if_untrusted(&watched);
         self.connections.insert(connection.stable_id(), watched);
     }
 
@@ -67,24 +67,24 @@ impl Trust {
     }
 
     /// Switches to other CAs, and closes the connections that none of them vouches for.
-    pub(super) fn replace(&mut self, verifier: Arc<dyn ClientCertVerifier>) {
+    pub(super) fn replace_verifier(&mut self, verifier: Arc<dyn ClientCertVerifier>) {
         self.verifier = verifier;
         for watched in self.connections.values() {
-            self.check(watched);
+            self.close_if_untrusted(watched);
         }
     }
 
     pub(super) fn close_expired(&self) {
         for watched in self.connections.values() {
             if watched.now(&self.clock) > watched.expires_at {
-                self.check(watched);
+                self.close_if_untrusted(watched);
             }
         }
     }
 
-    fn check(&self, watched: &Watched) {
-        let Watched { connection, name, .. } = watched;
-        let chain = chain(connection);
+    fn close_if_untrusted(&self, watched: &WatchedConnection) {
+        let WatchedConnection { connection, name, .. } = watched;
+        let chain = peer_chain(connection);
         let now = unix_time(watched.now(&self.clock));
         let verified = match chain.split_first() {
             Some((own, intermediates)) => self.verifier.verify_client_cert(own, intermediates, now),

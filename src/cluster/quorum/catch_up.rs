@@ -41,7 +41,7 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 
 /// The registers that this node has to fetch from one peer.
 #[derive(Default)]
-pub(super) struct Wanted {
+pub(super) struct WantedRegisters {
     /// A register stays here until its state has arrived, with the ballot that the peer has last
     /// named for it. The latest to be needed is last.
     registers: Mutex<Vec<(Register, Ballot)>>,
@@ -51,7 +51,7 @@ pub(super) struct Wanted {
     changed: Notify,
 }
 
-impl Wanted {
+impl WantedRegisters {
     fn add(&self, register: Register, ballot: Ballot) {
         let mut registers = self.registers.lock();
         registers.retain(|(it, _)| *it != register);
@@ -67,7 +67,7 @@ impl Wanted {
         self.registers.lock().iter().find(|(it, _)| *it == register).map(|(_, ballot)| *ballot)
     }
 
-    fn note_arrival(&self, now: Instant) {
+    fn on_arrival(&self, now: Instant) {
         let mut arrivals = self.arrivals.lock();
         arrivals.truncate(CATCH_UPS_MAX);
         arrivals.push_front(now);
@@ -87,9 +87,9 @@ impl Wanted {
 }
 
 /// Limits the states that this node is sending to one peer.
-pub(super) struct Sending(Semaphore);
+pub(super) struct SendLimit(Semaphore);
 
-impl Default for Sending {
+impl Default for SendLimit {
     fn default() -> Self {
         Self(Semaphore::new(SENDING_BYTES_MAX as usize))
     }
@@ -181,7 +181,7 @@ impl QuorumShared {
     }
 
     /// Turns each accept whose base is only staged into the accept of a whole state.
-    pub(super) fn supply_bases(&self, requests: &mut [VoterRequest]) {
+    pub(super) fn expand_staged_accepts(&self, requests: &mut [VoterRequest]) {
         // What this node will have accepted when it gets to each request.
         let mut accepted = BTreeMap::new();
         for VoterRequest { config, kind } in requests {
@@ -241,7 +241,7 @@ impl QuorumShared {
                     biased;
                     fetched = self.fetch_state(link, config, register, &staged) => {
                         staged.add(fetched?);
-                        peer.wanted.note_arrival(self.clock.instant());
+                        peer.wanted.on_arrival(self.clock.instant());
                     }
                     // Another peer has been faster.
                     () = self.poll_until(|| !is_wanted()) => break,
@@ -259,10 +259,10 @@ impl QuorumShared {
                 break;
             }
             // A later promise forbids that, so it takes a new attempt that builds on the state.
-            let settle = async { tokio::join!(self.settle(register), sleep(ASK_AGAIN_MAX)) };
+            let round = async { tokio::join!(self.noop_round(register), sleep(ASK_AGAIN_MAX)) };
             tokio::select! {
                 biased;
-                _ = settle => {}
+                _ = round => {}
                 () = self.poll_until(|| is_wanted() || self.accepted_ballot(register) >= ballot) => {}
             }
         }

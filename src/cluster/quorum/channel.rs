@@ -71,11 +71,11 @@ pub(super) struct Channel {
     requests: mpsc::UnboundedSender<PendingRequest>,
     /// Bounds all that waits to be sent, in bytes.
     budget: Arc<Semaphore>,
-    heard: Mutex<Heard>,
+    heard: Mutex<LastReply>,
 }
 
 #[derive(Default)]
-struct Heard {
+struct LastReply {
     /// The peer's wall clock and monotonic clock, each with the moment at which it arrived.
     clock: Option<(Timestamp, Instant)>,
     uptime: Option<(Duration, Instant)>,
@@ -110,7 +110,7 @@ impl Channel {
             view: watch::Sender::new(None),
             requests,
             budget: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
-            heard: Heard { round_trip: link.round_trip(), ..Heard::default() }.into(),
+            heard: LastReply { round_trip: link.round_trip(), ..LastReply::default() }.into(),
         };
         (channel, RequestBacklog { queue, next: VecDeque::new(), behind: BTreeMap::new() })
     }
@@ -138,17 +138,17 @@ impl Channel {
         replied.await.unwrap_or(VoterReply::Unable)
     }
 
-    pub(super) fn note_asked(&self, now: Instant) {
+    pub(super) fn on_request_sent(&self, now: Instant) {
         self.heard.lock().asked_at.get_or_insert(now);
     }
 
-    pub(super) fn note_heard(&self, uptime: u64, now: Instant) {
+    pub(super) fn on_reply(&self, uptime: u64, now: Instant) {
         let heard = &mut *self.heard.lock();
         heard.uptime = Some((Duration::from_millis(uptime), now));
         heard.asked_at = None;
     }
 
-    pub(super) fn note_round_trip(&self, link: &dyn Link) {
+    pub(super) fn update_round_trip(&self, link: &dyn Link) {
         let round_trip = link.round_trip();
         self.heard.lock().round_trip = round_trip;
     }
@@ -159,7 +159,7 @@ impl Channel {
 
     /// How long an answer is likely to take. It grows while the peer is silent, long before the
     /// connection is given up.
-    pub(super) fn delay(&self, now: Instant) -> Duration {
+    pub(super) fn expected_delay(&self, now: Instant) -> Duration {
         let heard = self.heard.lock();
         heard.round_trip.max(heard.asked_at.map_or(Duration::ZERO, |at| now - at))
     }
@@ -205,7 +205,7 @@ impl RequestBacklog {
     }
 
     /// Returns the requests for the next frame.
-    fn frame(&mut self) -> Vec<VoterRequest> {
+    fn next_frame(&mut self) -> Vec<VoterRequest> {
         let mut bytes = self.bytes();
         while bytes < FRAME_BYTES
             && self.next.len() < FRAME_MESSAGES_MAX
@@ -272,7 +272,7 @@ impl QuorumShared {
                 () = self.clock.tick(FITNESS_TOLD_EVERY) => {}
             }
             self.add_whole_states(peer, backlog).await?;
-            let requests = backlog.frame();
+            let requests = backlog.next_frame();
             let is_empty = requests.is_empty();
             // Taken after the requests, so that it is at least as new as theirs.
             let now = self.store.votes().view();
@@ -284,15 +284,15 @@ impl QuorumShared {
             {
                 continue;
             }
-            channel.note_asked(self.clock.instant());
+            channel.on_request_sent(self.clock.instant());
             stream.send(&wire::encode(&VoterRequests { view, is_unfit, requests })).await?;
 
             let frame = stream.receive().await?.ok_or_else(ChannelError::closed)?;
             let VoterReplies { clock, uptime, replies } = wire::decode(&frame)?;
             let now = self.clock.instant();
             channel.heard.lock().clock = Some((clock, now));
-            channel.note_heard(uptime, now);
-            channel.note_round_trip(link);
+            channel.on_reply(uptime, now);
+            channel.update_round_trip(link);
             if replies.is_empty() && !is_empty {
                 return Err(WireError("no request was answered".to_owned()).into());
             }
@@ -334,7 +334,7 @@ impl QuorumShared {
         Ok(())
     }
 
-    pub(super) async fn answer(
+    pub(super) async fn serve_requests(
         &self,
         channel: &Channel,
         stream: &mut Stream,
@@ -358,7 +358,7 @@ impl QuorumShared {
                     }
                 }
             }
-            self.supply_bases(&mut requests);
+            self.expand_staged_accepts(&mut requests);
             let replies = self.store.votes().answer(requests).await;
             let replies = VoterReplies { clock: self.clock.now(), uptime: self.uptime(), replies };
             stream.send(&wire::encode(&replies)).await?;
@@ -384,7 +384,11 @@ impl QuorumShared {
     }
 
     /// Asks a node until it answers.
-    pub(super) async fn call(&self, node: NodeId, request: &VoterRequest) -> VoterReply {
+    pub(super) async fn ask_until_answered(
+        &self,
+        node: NodeId,
+        request: &VoterRequest,
+    ) -> VoterReply {
         let mut pause = ASK_AGAIN_MIN;
         loop {
             match self.ask(node, request.clone()).await {

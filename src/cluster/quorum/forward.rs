@@ -68,9 +68,9 @@ impl PendingRpcs {
 }
 
 /// Forgets an RPC that nobody waits for any longer.
-struct Awaited<'a>(&'a PendingRpcs, u64);
+struct RpcGuard<'a>(&'a PendingRpcs, u64);
 
-impl Drop for Awaited<'_> {
+impl Drop for RpcGuard<'_> {
     fn drop(&mut self) {
         self.0.awaited.lock().remove(&self.1);
     }
@@ -89,7 +89,7 @@ impl Peer {
 
 impl QuorumShared {
     /// Sends an RPC once, and waits for the reply. Returns `None` if the connection ends first.
-    pub(super) async fn send(
+    pub(super) async fn send_rpc(
         &self,
         to: &Peer,
         config: ConfigId,
@@ -109,13 +109,13 @@ impl QuorumShared {
         let Some(deadline) = to.channel.uptime_by(deadline, slack) else {
             return Some(RpcReply::Declined);
         };
-        let awaited = Awaited(&to.rpcs, to.rpcs.count.fetch_add(1, Relaxed));
+        let awaited = RpcGuard(&to.rpcs, to.rpcs.count.fetch_add(1, Relaxed));
         let (reply, replied) = oneshot::channel();
         to.rpcs.awaited.lock().insert(awaited.1, reply);
         if !to.enqueue(&RpcMessage::Call { number: awaited.1, config, deadline, rpc }) {
             return Some(RpcReply::Declined);
         }
-        to.channel.note_asked(self.clock.instant());
+        to.channel.on_request_sent(self.clock.instant());
         replied.await.ok()
     }
 
@@ -152,7 +152,7 @@ impl QuorumShared {
                     sleep(RETRY_DELAY).await;
                 }
             }
-            peer.channel.note_round_trip(link);
+            peer.channel.update_round_trip(link);
         }
         std::future::pending().await
     }
@@ -166,7 +166,7 @@ impl QuorumShared {
         let mut running = JoinSet::new();
         while let Some(frame) = stream.receive().await? {
             let RpcFrame { uptime, messages } = wire::decode(&frame)?;
-            peer.channel.note_heard(uptime, self.clock.instant());
+            peer.channel.on_reply(uptime, self.clock.instant());
             while running.try_join_next().is_some() {}
             for message in messages {
                 match wire::decode(&message)? {
@@ -214,10 +214,10 @@ impl QuorumShared {
                 self.outcomes.forget(&answered);
                 let (shared, rpc) = (self.clone(), Rpc::Request(register, request));
                 let write = async move { shared.run_rpc(config, rpc, deadline).await };
-                self.outcomes.get_or(id, Box::pin(write)).await
+                self.outcomes.get_or_run(id, Box::pin(write)).await
             }
             Rpc::Outcome(id) => {
-                match self.outcomes.get_or(id, async { RpcReply::Declined }).await {
+                match self.outcomes.get_or_run(id, async { RpcReply::Declined }).await {
                     RpcReply::Declined => RpcReply::NoEffect,
                     reply => reply,
                 }
@@ -251,7 +251,7 @@ impl QuorumShared {
                 match timeout_at(deadline, self.ask_for_registers(&view, &prefix)).await {
                     Ok(Some(registers)) => RpcReply::Registers(registers),
                     Ok(None) => RpcReply::Declined,
-                    Err(_) => self.no_quorum().into(),
+                    Err(_) => self.no_quorum_error().into(),
                 }
             }
             Rpc::Reach(nodes) => {
@@ -261,10 +261,12 @@ impl QuorumShared {
                     RpcReply::Declined
                 }
             }
-            Rpc::Fetch if has_config => match timeout(FETCH_WAIT, self.fetch_ahead(&view)).await {
-                Ok(Ok(())) => RpcReply::Done,
-                _ => RpcReply::Declined,
-            },
+            Rpc::Fetch if has_config => {
+                match timeout(FETCH_WAIT, self.prefetch_registers(&view)).await {
+                    Ok(Ok(())) => RpcReply::Done,
+                    _ => RpcReply::Declined,
+                }
+            }
             _ => RpcReply::Declined,
         }
     }

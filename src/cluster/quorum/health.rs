@@ -63,7 +63,7 @@ impl QuorumShared {
                 is_unfit: peer.channel.is_unfit(),
                 health,
                 round_trip: peer.channel.round_trip(),
-                delay: peer.channel.delay(now),
+                delay: peer.channel.expected_delay(now),
             })
         });
         Survey {

@@ -75,21 +75,21 @@ impl Quorum {
         after: Option<Key>,
     ) -> Result<Pages<'_>, QuorumError> {
         let after = after.filter(|key| key.as_str() >= prefix.as_str());
-        self.0.counted("list", self.0.list(prefix, after).await)
+        self.0.count_outcome("list", self.0.list(prefix, after).await)
     }
 }
 
 impl QuorumShared {
     async fn list(&self, prefix: TextPrefix, after: Option<Key>) -> Result<Pages<'_>, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
-        let view = self.founded(deadline).await?;
+        let view = self.await_founding(deadline).await?;
         let select = Selection::Starting(prefix.clone());
         let select = move |register| (register, select.clone());
         // A replica can have one half of a transaction.
         if !prefix.may_cover_groups()
             && self.store.check_readiness(ReadyFor::FullCopy, *self.syncing.borrow()).is_ok()
             && let Ok(Some(unseen)) =
-                timeout(self.timeout / HANG_DIVISOR, self.find_unseen(&view)).await
+                timeout(self.timeout / HANG_DIVISOR, self.find_stale_registers(&view)).await
             && unseen.len() <= UNSEEN_MAX
         {
             let reads = self.read_all(unseen.iter().copied().map(select).collect());
@@ -134,10 +134,11 @@ impl QuorumShared {
 
     /// Returns the registers in which a majority shows more writes than this node's replica has seen,
     /// or `None` if no majority can be asked directly.
-    async fn find_unseen(&self, view: &QuorumView) -> Option<BTreeSet<Register>> {
+    async fn find_stale_registers(&self, view: &QuorumView) -> Option<BTreeSet<Register>> {
         let peers = self.voter_peers(&view.config).filter(|peer| !peer.channel.is_legacy);
         let voters = view.votes(self.id).then_some(None).into_iter().chain(peers.map(Some));
-        let mut replies: FuturesUnordered<_> = voters.map(|it| self.ask_unseen(view, it)).collect();
+        let mut replies: FuturesUnordered<_> =
+            voters.map(|it| self.ask_stale_registers(view, it)).collect();
         let (mut unseen, mut needed) = (BTreeSet::new(), view.config.needed());
         while (1..=replies.len()).contains(&needed) {
             if let Some(registers) = replies.next().await? {
@@ -149,7 +150,7 @@ impl QuorumShared {
     }
 
     /// Asks a peer, or else this node.
-    async fn ask_unseen(
+    async fn ask_stale_registers(
         &self,
         view: &QuorumView,
         peer: Option<Arc<Peer>>,
@@ -190,7 +191,7 @@ impl QuorumShared {
         deadline: Instant,
     ) -> Result<Vec<Register>, QuorumError> {
         loop {
-            let view = self.founded(deadline).await?;
+            let view = self.await_founding(deadline).await?;
             if let Some(group) = prefix.group() {
                 return Ok(vec![view.config.register_named(group)]);
             }
@@ -199,7 +200,7 @@ impl QuorumShared {
             let is_direct = matches!(route.reason(), None | Some(Reason::Unfit(_)));
             let found = if view.votes(self.id) && is_direct {
                 let asked = timeout_at(deadline, self.ask_for_registers(&view, prefix));
-                asked.await.map_err(|_| self.no_quorum())?
+                asked.await.map_err(|_| self.no_quorum_error())?
             } else {
                 let rpc = Rpc::Registers(prefix.clone());
                 match self.relay(&view, &rpc, deadline).await? {

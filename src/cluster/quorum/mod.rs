@@ -38,7 +38,7 @@ use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::peer::{Link, Stream};
-use catch_up::{Sending, Staging, Wanted};
+use catch_up::{SendLimit, Staging, WantedRegisters};
 use channel::Channel;
 pub use channel::ChannelError;
 use forward::PendingRpcs;
@@ -145,8 +145,8 @@ struct Peer {
     /// Whether a heartbeat has gone unanswered.
     is_silent: AtomicBool,
     health: Mutex<VoterHealth>,
-    wanted: Wanted,
-    sending: Sending,
+    wanted: WantedRegisters,
+    sending: SendLimit,
     unseen: Mutex<Unseen>,
     /// The relayed writes whose replies the peer need not keep any longer.
     answered: Mutex<Vec<WriteId>>,
@@ -175,8 +175,8 @@ impl QuorumLink {
     ///
     /// # Errors
     /// See [`ChannelError`].
-    pub async fn answer(&self, stream: &mut Stream) -> Result<(), ChannelError> {
-        self.shared.answer(&self.peer.channel, stream).await
+    pub async fn serve_requests(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        self.shared.serve_requests(&self.peer.channel, stream).await
     }
 
     /// Serves a stream of forwarded requests that the peer has opened.
@@ -276,8 +276,8 @@ impl Quorum {
             started_at: link.peer().started_at,
             is_silent: false.into(),
             health: VoterHealth::ASSUMED.into(),
-            wanted: Wanted::default(),
-            sending: Sending::default(),
+            wanted: WantedRegisters::default(),
+            sending: SendLimit::default(),
             unseen: Mutex::default(),
             answered: Mutex::default(),
         };
@@ -306,7 +306,7 @@ impl Quorum {
     /// See [`QuorumError`].
     pub async fn read(&self, key: &Key) -> Result<Option<Entry>, QuorumError> {
         let read = self.0.read(|config| config.register(key), Selection::Key(key.clone())).await;
-        Ok(self.0.counted("read", read)?.pop().map(|(_, entry)| entry))
+        Ok(self.0.count_outcome("read", read)?.pop().map(|(_, entry)| entry))
     }
 
     /// Writes a strong key, and returns once a majority has stored the write and this node's
@@ -354,7 +354,7 @@ impl Quorum {
             return Err(WriteError::StrongKey.into());
         }
         if txn.is_read_only() {
-            return self.0.counted("read", self.read_only_txn(&first, txn, is_waiting).await);
+            return self.0.count_outcome("read", self.read_only_txn(&first, txn, is_waiting).await);
         }
         match self.change(first, Task::Txn(txn), is_waiting, author).await? {
             Verdict::Ran(done) => Ok(done),
@@ -422,7 +422,7 @@ impl Quorum {
             (Err(QuorumError::Rejected(WriteError::ReadOnly)), Err(why)) => Err(why.into()),
             (result, _) => result,
         };
-        self.0.counted("write", result)
+        self.0.count_outcome("write", result)
     }
 }
 
@@ -503,7 +503,7 @@ impl QuorumShared {
     }
 
     /// Waits until all connected peers have sent their configurations.
-    async fn hear_configs(&self) {
+    async fn await_peer_configs(&self) {
         let peers = self.peers.lock().clone();
         for peer in peers {
             let _ = peer.channel.view.subscribe().wait_for(Option::is_some).await;
@@ -512,19 +512,19 @@ impl QuorumShared {
 
     /// Waits until the quorum has been founded, unless nobody is known to be founding it. Fails at
     /// once on a node that has long been cut off.
-    async fn founded(&self, deadline: Instant) -> Result<QuorumView, QuorumError> {
+    async fn await_founding(&self, deadline: Instant) -> Result<QuorumView, QuorumError> {
         if let Err(NotReady::Foreign(why)) = self.fitness() {
             return Err(QuorumError::NoQuorum(why));
         }
         if !self.is_standalone && self.store.votes().view().config.voters.is_empty() {
             // A node that has just joined may not have been told of the quorum yet.
-            let _ = timeout_at(deadline, self.hear_configs()).await;
+            let _ = timeout_at(deadline, self.await_peer_configs()).await;
             if self.store.votes().view().config.voters.is_empty() {
                 return Err(QuorumError::Disabled);
             }
         }
         let founded = self.store.votes().await_view(|view| view.config.is_founded());
-        let view = timeout_at(deadline, founded).await.map_err(|_| self.no_quorum())?;
+        let view = timeout_at(deadline, founded).await.map_err(|_| self.no_quorum_error())?;
         if self.is_cut_off(&view) {
             return Err(self.explain_no_quorum("has been reachable for quorum.timeout"));
         }
@@ -536,7 +536,7 @@ impl QuorumShared {
         register: impl Fn(&VoterConfig) -> Register,
         selection: Selection,
     ) -> Result<Vec<(Key, Entry)>, QuorumError> {
-        let Verdict::Values(values) = self.perform(register, Task::Read(selection)).await? else {
+        let Verdict::Values(values) = self.run_task(register, Task::Read(selection)).await? else {
             return Err(QuorumError::NoQuorum("a voter is faulty".to_owned()));
         };
         Ok(values
@@ -545,7 +545,7 @@ impl QuorumShared {
             .collect())
     }
 
-    async fn perform(
+    async fn run_task(
         &self,
         register: impl Fn(&VoterConfig) -> Register,
         task: Task,
@@ -586,7 +586,7 @@ impl QuorumShared {
     ) -> Result<Answer, QuorumError> {
         let start_by = self.latest_start(deadline);
         loop {
-            let view = self.founded(deadline).await?;
+            let view = self.await_founding(deadline).await?;
             // The hash that assigns the registers is keyed by the configuration, so it is only
             // known now.
             let register = register(&view.config);
@@ -628,7 +628,7 @@ impl QuorumShared {
             && view.votes(self.id)
         {
             let read = timeout_at(deadline, self.read_without_promise(view, register, selection));
-            if let Some(values) = read.await.map_err(|_| self.no_quorum())? {
+            if let Some(values) = read.await.map_err(|_| self.no_quorum_error())? {
                 return Ok(Some(Verdict::Values(values).into()));
             }
         }
@@ -683,7 +683,7 @@ impl QuorumShared {
         let request = VoterRequest { config: view.config_id, kind };
         let others = view.config.voters.iter().filter(|voter| voter.id != self.id);
         let calls: FuturesUnordered<_> =
-            others.map(|voter| self.call(voter.id, &request)).collect();
+            others.map(|voter| self.ask_until_answered(voter.id, &request)).collect();
         tokio::select! {
             biased;
             _ = self.store.votes().await_view(|now| now != view) => None,
@@ -693,12 +693,12 @@ impl QuorumShared {
 
     /// Whether a node with the voter's name is in reach, but is no longer that voter.
     fn has_new_id(&self, voter: &Voter) -> bool {
-        let has_namesake = voter.name == self.name || self.peer_named(&voter.name).is_some();
-        has_namesake && voter.id != self.id && self.peer(voter.id).is_none()
+        let is_name_in_use = voter.name == self.name || self.peer_named(&voter.name).is_some();
+        is_name_in_use && voter.id != self.id && self.peer(voter.id).is_none()
     }
 
     /// Explains why the voters did not answer in time.
-    fn no_quorum(&self) -> QuorumError {
+    fn no_quorum_error(&self) -> QuorumError {
         self.explain_no_quorum("answered within quorum.timeout")
     }
 
@@ -725,7 +725,7 @@ impl QuorumShared {
         })
     }
 
-    fn counted<T>(
+    fn count_outcome<T>(
         &self,
         kind: &'static str,
         result: Result<T, QuorumError>,

@@ -108,7 +108,7 @@ impl RegisterQueues {
             && let Some(next) = queue.own.pop_front()
         {
             if self.shared.clock.instant() >= next.start_by {
-                let _ = next.respond.send(Err(self.shared.no_quorum()));
+                let _ = next.respond.send(Err(self.shared.no_quorum_error()));
             } else if !next.respond.is_closed() {
                 bytes += next.request.task.size();
                 own.push(next);

@@ -45,7 +45,7 @@ struct OutcomeTable {
 
 impl Outcomes {
     /// Returns the reply to a write. If the write is not known, the reply is that of `first`.
-    pub(super) async fn get_or(
+    pub(super) async fn get_or_run(
         &self,
         id: WriteId,
         first: impl Future<Output = RpcReply> + Send + 'static,
@@ -96,7 +96,8 @@ impl Quorum {
             };
             tokio::select! {
                 biased;
-                _ = shared.send(peer, view.config_id, Rpc::Drain, deadline), if !peer.channel.is_legacy => {}
+                _ = shared.send_rpc(peer, view.config_id, Rpc::Drain, deadline),
+                    if !peer.channel.is_legacy => {}
                 () = gives_up => {}
             }
         });
@@ -106,11 +107,15 @@ impl Quorum {
 
 impl QuorumShared {
     /// Returns once another voter is likely to answer before `voter`.
-    async fn await_nearer(&self, voter: &Peer, view: &QuorumView, but: &[NodeId]) {
-        let patience = self.survey(view).patience();
+    async fn await_faster_voter(&self, voter: &Peer, view: &QuorumView, but: &[NodeId]) {
+        let wait = self.survey(view).failover_timeout();
         loop {
-            sleep(patience).await;
-            if self.survey(view).nearest(but).is_some_and(|nearest| nearest != voter.channel.id) {
+            sleep(wait).await;
+            if self
+                .survey(view)
+                .nearest_voter(but)
+                .is_some_and(|nearest| nearest != voter.channel.id)
+            {
                 return;
             }
         }
@@ -143,7 +148,7 @@ impl QuorumShared {
             };
             let is_late = self.clock.instant() + self.timeout / TIME_LEFT_DIVISOR > their_deadline;
             if self.clock.instant() >= deadline || (is_late && replies.is_empty()) {
-                return Err(self.no_quorum());
+                return Err(self.no_quorum_error());
             }
             let Some(voter) = voter else {
                 declined.clear();
@@ -156,7 +161,7 @@ impl QuorumShared {
                 tokio::select! {
                     biased;
                     _ = voter.channel.ask(status) => {}
-                    () = self.await_nearer(&voter, view, &declined) => continue,
+                    () = self.await_faster_voter(&voter, view, &declined) => continue,
                     () = sleep_until(their_deadline) => continue,
                 }
             }
@@ -168,7 +173,7 @@ impl QuorumShared {
             let (from, reply) = tokio::select! {
                 biased;
                 Some(reply) = replies.next() => reply,
-                () = self.await_nearer(&voter, view, &declined), if !has_effect => continue,
+                () = self.await_faster_voter(&voter, view, &declined), if !has_effect => continue,
                 () = sleep_until(deadline) => (voter.channel.id, None),
             };
             awaited.remove(&from);
@@ -201,7 +206,7 @@ impl QuorumShared {
             Rpc::Request(register, it) if it.task.has_effect() && !voter.channel.is_legacy => {
                 (register, it)
             }
-            rpc => return self.send(voter, config, rpc, deadline).await,
+            rpc => return self.send_rpc(voter, config, rpc, deadline).await,
         };
         // A write that can be repeated elsewhere needs time left for that.
         let wait = if request.task.is_idempotent() { self.timeout / 3 } else { self.timeout };
@@ -211,7 +216,7 @@ impl QuorumShared {
         let id = WriteId { expires, random: self.clock.random() };
         let answered = std::mem::take(&mut *voter.answered.lock());
         let write = Rpc::Write { id, register, request, answered };
-        if let Some(reply) = self.send(voter, config, write, deadline).await {
+        if let Some(reply) = self.send_rpc(voter, config, write, deadline).await {
             voter.answered.lock().push(id);
             return Some(reply);
         }
@@ -222,7 +227,7 @@ impl QuorumShared {
                 if again.started_at != voter.started_at {
                     return None;
                 }
-                match self.send(&again, config, Rpc::Outcome(id), deadline).await {
+                match self.send_rpc(&again, config, Rpc::Outcome(id), deadline).await {
                     Some(RpcReply::NoEffect) => return Some(RpcReply::Declined),
                     Some(RpcReply::Declined) | None => {}
                     reply => return reply,

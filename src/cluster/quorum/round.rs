@@ -86,7 +86,7 @@ pub(super) struct Round {
     is_in_doubt: bool,
     late: Arc<LateReplies>,
     /// What is to blame if time runs out, unless that is a missing majority.
-    obstacle: Option<String>,
+    timeout_reason: Option<String>,
 }
 
 impl Round {
@@ -103,7 +103,7 @@ impl Round {
         let (requests, waiting): (Vec<_>, Vec<_>) =
             own.into_iter().map(|it| (it.request, (it.start_by, it.respond))).unzip();
         let effects: Vec<_> = requests.iter().map(|it| it.task.has_effect()).collect();
-        let batch = shared.batch(&view, requests).await;
+        let batch = shared.next_batch(&view, requests).await;
         let own = batch.map(Arc::new).zip(deadline);
         let mut round = Self {
             shared,
@@ -113,7 +113,7 @@ impl Round {
             kept,
             is_in_doubt: false,
             late: Arc::default(),
-            obstacle: None,
+            timeout_reason: None,
         };
         let answers = round.decide(view).await;
         // Answers come from a chosen state, whose dedup entry stops every other copy of the batch.
@@ -121,7 +121,7 @@ impl Round {
         let is_in_doubt = answers.is_none() && round.is_in_doubt;
         let mut answers = answers.unwrap_or_default().into_iter();
         for ((start_by, respond), has_effect) in waiting.into_iter().zip(effects) {
-            let _ = respond.send(match (answers.next().flatten(), &round.obstacle) {
+            let _ = respond.send(match (answers.next().flatten(), &round.timeout_reason) {
                 (Some(answer), _) => Ok(Some(answer)),
                 (None, _) if is_in_doubt && has_effect => Err(QuorumError::OutcomeUnknown),
                 (None, Some(why)) if round.shared.clock.instant() >= start_by => {
@@ -149,7 +149,9 @@ impl Round {
                 _ = shared.store.votes().await_view(|now| *now != view) => None,
             };
             match outcome {
-                Some(RoundOutcome::Chosen(decision)) => return Some(self.finish(*decision).await),
+                Some(RoundOutcome::Chosen(decision)) => {
+                    return Some(self.publish_decision(*decision).await);
+                }
                 Some(RoundOutcome::Answered(answers)) => return Some(answers),
                 None => self.forwarded.clear(),
             }
@@ -174,7 +176,7 @@ impl Round {
         let config = &*view.config;
         let seat = match config.seat(shared.id) {
             Some(seat) if shared.may_propose(view) => seat,
-            _ => return self.hand_over(view).await,
+            _ => return self.delegate_batch(view).await,
         };
         // Taking `kept` makes sure that no step is used twice, even if this future is dropped.
         let mut proposer = Proposer::new(config, seat, self.kept.take());
@@ -207,7 +209,7 @@ impl Round {
                 ProposerStep::Prepare(ballot) => {
                     // A prepare that lacks the state would only interrupt the voters that have it.
                     if shared.is_catching_up(self.register) {
-                        if let Some(answers) = self.offer_to_each(view).await {
+                        if let Some(answers) = self.forward_to_each(view).await {
                             return Some(RoundOutcome::Answered(answers));
                         }
                         self.own.as_ref()?;
@@ -215,14 +217,14 @@ impl Round {
                     let known = shared.accepted_ballot(self.register);
                     let kind =
                         RequestKind::BoundedPrepare { register: self.register, ballot, known };
-                    let prepare = self.ask(view, (kind, None), &mut proposer);
+                    let prepare = self.broadcast(view, (kind, None), &mut proposer);
                     let step = shared.while_proposing(view, pin!(prepare)).await?;
                     // The promises have brought fresh readings of the voters' clocks.
                     time = shared.voter_time(config, self.register);
                     Some(step)
                 }
                 ProposerStep::Propose(ballot, base) => {
-                    let attempt = self.attempt(view, (ballot, base), &time, &mut proposer);
+                    let attempt = self.propose(view, (ballot, base), &time, &mut proposer);
                     match shared.while_proposing(view, pin!(attempt)).await? {
                         Some(decision) => return Some(RoundOutcome::Chosen(Box::new(decision))),
                         None => Some(ProposerStep::Yield),
@@ -264,7 +266,7 @@ impl Round {
         Situation {
             vote,
             seen,
-            prompt: self.shared.survey(view).prompt_voters(),
+            prompt: self.shared.survey(view).responsive_voters(),
             has_forwarded: !self.forwarded.is_empty(),
             needs_clocks: may_expire || self.batches().any(|it| it.sets_lifetime()),
         }
@@ -283,7 +285,7 @@ impl Round {
         let rpc = Rpc::Batch(self.register, batch);
         let (shared, peer, config) = (Arc::clone(&self.shared), Arc::clone(to), view.config_id);
         let mut reply = Box::pin(async move {
-            match shared.send(&peer, config, rpc, deadline).await? {
+            match shared.send_rpc(&peer, config, rpc, deadline).await? {
                 RpcReply::Answers(answers) => Some(answers),
                 _ => None,
             }
@@ -291,7 +293,7 @@ impl Round {
         tokio::select! {
             biased;
             answers = &mut reply => return answers,
-            () = self.lose_patience(to, view) => {}
+            () = self.proposer_timeout(to, view) => {}
         }
         self.late.0.lock().push(reply);
         None
@@ -300,15 +302,15 @@ impl Round {
     /// Returns once it is time to do without `proposer`. Interrupting it would waste its work, so the
     /// wait starts afresh whenever it makes progress. It may never have got the batch, so the wait
     /// at most doubles.
-    async fn lose_patience(&self, proposer: &Peer, view: &QuorumView) {
+    async fn proposer_timeout(&self, proposer: &Peer, view: &QuorumView) {
         let (shared, config) = (&self.shared, &view.config);
         let seat = config.seat(proposer.channel.id);
         let began = shared.clock.instant();
         let (mut last, mut moved_at) = (self.latest_known(config), began);
         loop {
-            // The patience grows if the disks turn out to be slow.
-            let patience = shared.survey(view).patience_with_proposer();
-            let (now, limit) = (shared.clock.instant(), moved_at.min(began + patience) + patience);
+            // The timeout grows if the disks turn out to be slow.
+            let wait = shared.survey(view).proposer_timeout();
+            let (now, limit) = (shared.clock.instant(), moved_at.min(began + wait) + wait);
             if now >= limit {
                 return;
             }
@@ -321,9 +323,9 @@ impl Round {
     }
 
     /// Has other voters decide the batch of a node that cannot vote at present.
-    async fn hand_over(&mut self, view: &QuorumView) -> Option<RoundOutcome> {
+    async fn delegate_batch(&mut self, view: &QuorumView) -> Option<RoundOutcome> {
         while !self.shared.may_propose(view) {
-            if let Some(answers) = self.offer_to_each(view).await {
+            if let Some(answers) = self.forward_to_each(view).await {
                 return Some(RoundOutcome::Answered(answers));
             }
             self.own.as_ref()?;
@@ -333,11 +335,11 @@ impl Round {
     }
 
     /// Declines the forwarded batches, and forwards this node's batch to one voter after another.
-    async fn offer_to_each(&mut self, view: &QuorumView) -> Option<Answers> {
+    async fn forward_to_each(&mut self, view: &QuorumView) -> Option<Answers> {
         self.forwarded.clear();
         let mut tried = Vec::new();
         loop {
-            let voter = self.shared.peer(self.shared.survey(view).nearest(&tried)?)?;
+            let voter = self.shared.peer(self.shared.survey(view).nearest_voter(&tried)?)?;
             tried.push(voter.channel.id);
             if let Some(answers) = self.forward(&voter, view).await {
                 return Some(answers);
@@ -347,7 +349,7 @@ impl Round {
 
     /// Asks all voters, until the proposer has heard enough. The others may get a `shorter` form of
     /// the request.
-    async fn ask(
+    async fn broadcast(
         &mut self,
         view: &QuorumView,
         (kind, shorter): (RequestKind, Option<RequestKind>),
@@ -358,7 +360,7 @@ impl Round {
         let shorter = shorter.map(|kind| VoterRequest { config, kind });
         let calls = view.config.seats().map(|(seat, voter)| {
             let request = shorter.as_ref().filter(|_| voter.id != shared.id).unwrap_or(request);
-            shared.call(voter.id, request).map(move |reply| (seat, voter.id, reply))
+            shared.ask_until_answered(voter.id, request).map(move |reply| (seat, voter.id, reply))
         });
         let mut calls: FuturesUnordered<_> = calls.collect();
         // A voter whose state this node lacks, and how long to hope for a majority without it.
@@ -382,7 +384,7 @@ impl Round {
             }
             let step = proposer.on_reply(seat, reply);
             if proposer.has_missed_writes() {
-                self.obstacle = Some(VOTES_LOST.to_owned());
+                self.timeout_reason = Some(VOTES_LOST.to_owned());
                 if shared.store.votes().note_lost(self.register, true) {
                     tracing::error!(register = self.register.number(), "{VOTES_LOST}");
                 }
@@ -400,7 +402,7 @@ impl Round {
     }
 
     /// Returns the decision if it has been chosen.
-    async fn attempt(
+    async fn propose(
         &mut self,
         view: &QuorumView,
         (ballot, base): (Ballot, Base),
@@ -431,7 +433,7 @@ impl Round {
         let decision = match decided {
             Ok(decision) => decision?,
             Err(why) => {
-                self.obstacle = Some(why);
+                self.timeout_reason = Some(why);
                 self.forwarded.clear();
                 self.own.as_ref()?;
                 sleep(ASK_AGAIN_MAX).await;
@@ -439,18 +441,18 @@ impl Round {
             }
         };
         // Even a rejection needs the accept. A write in doubt could surface after it.
-        self.obstacle = None;
+        self.timeout_reason = None;
         self.is_in_doubt = true;
         let began = shared.clock.instant();
         let accept = |proposal| RequestKind::Accept(register, Box::new(proposal));
         let changes = large_base.map(|base| accept(decision.proposal.changes_since(&base)));
         let kinds = (accept(decision.proposal.clone()), changes);
-        let ProposerStep::Chosen(chosen) = self.ask(view, kinds, proposer).await else {
+        let ProposerStep::Chosen(chosen) = self.broadcast(view, kinds, proposer).await else {
             return None;
         };
         debug_assert_eq!(chosen, decision.proposal.ballot);
         shared.count_attempt("chosen");
-        shared.note_accept_time(shared.clock.instant() - began);
+        shared.record_accept_time(shared.clock.instant() - began);
         self.kept = Some(chosen);
         Some(decision)
     }
@@ -467,7 +469,7 @@ impl Round {
 
     /// Publishes a chosen state and answers the forwarded batches. Returns the answers to this
     /// node's batch.
-    async fn finish(&mut self, decision: Decision) -> Answers {
+    async fn publish_decision(&mut self, decision: Decision) -> Answers {
         let Decision { proposal, mut answers, made, next_config } = decision;
         debug_assert_eq!(answers.len(), self.batches().count(), "answers are matched by position");
         let store = &self.shared.store;
@@ -509,7 +511,11 @@ enum RoundOutcome {
 
 impl QuorumShared {
     /// Numbers the requests as this node's next batch. Returns `None` if it cannot make one.
-    async fn batch(&self, view: &QuorumView, requests: Vec<StrongRequest>) -> Option<StrongBatch> {
+    async fn next_batch(
+        &self,
+        view: &QuorumView,
+        requests: Vec<StrongRequest>,
+    ) -> Option<StrongBatch> {
         let config = &view.config;
         if requests.is_empty() || !config.is_founded() || config.seat(self.id).is_none() {
             return None;
@@ -544,7 +550,7 @@ impl QuorumShared {
     }
 
     /// Updates a moving average, which includes the time that disks and queues take.
-    fn note_accept_time(&self, took: Duration) {
+    fn record_accept_time(&self, took: Duration) {
         let took = took.min(self.timeout / ATTEMPTS_PER_TIMEOUT_MIN);
         let average = (7 * Duration::from_micros(self.accept_micros.load(Relaxed)) + took) / 8;
         self.accept_micros.store(u64::try_from(average.as_micros()).unwrap_or(u64::MAX), Relaxed);

@@ -25,11 +25,11 @@ const ATTEMPT_TIME_MIN: Duration = Duration::from_millis(1);
 pub(super) const ATTEMPTS_PER_TIMEOUT_MIN: u32 = 12;
 /// A voter waits for another for this many of its own attempts' time, but a busy machine can stall
 /// for a moment.
-const PATIENCE_ATTEMPTS: u32 = 3;
-const PATIENCE_MIN: Duration = Duration::from_millis(25);
+const FAILOVER_ATTEMPTS: u32 = 3;
+const FAILOVER_MIN: Duration = Duration::from_millis(25);
 /// It also allows for this many commits: an accept and the publishing, each of which may have to
 /// wait for another.
-const PATIENCE_COMMITS: u32 = 4;
+const FAILOVER_COMMITS: u32 = 4;
 
 /// Where a strong request is decided.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -131,27 +131,29 @@ impl Survey {
             Reason::NoMajority
         } else if self.has_voting_majority() && self.has_better_connected_peer() {
             Reason::SlowMajority
-        } else if let Some(unfit) = self.fitness.as_ref().err().filter(|it| self.steps_aside(it)) {
+        } else if let Some(unfit) =
+            self.fitness.as_ref().err().filter(|it| self.should_delegate(it))
+        {
             Reason::Unfit(unfit.clone())
         } else if self.role == Role::Fetching {
             Reason::Fetching
         } else {
             return Route::Here;
         };
-        match self.nearest(declined) {
+        match self.nearest_voter(declined) {
             Some(voter) => Route::Through(voter, reason),
             None => Route::None(reason),
         }
     }
 
     /// Returns the voter that is likely to answer first.
-    pub(super) fn nearest(&self, but: &[NodeId]) -> Option<NodeId> {
+    pub(super) fn nearest_voter(&self, but: &[NodeId]) -> Option<NodeId> {
         let rank =
             |it: &&PeerSurvey| (it.is_silent, it.is_unfit || !it.health.can_decide, it.delay);
         self.peers.iter().filter(|it| !but.contains(&it.id)).min_by_key(rank).map(|it| it.id)
     }
 
-    fn steps_aside(&self, unfit: &NotReady) -> bool {
+    fn should_delegate(&self, unfit: &NotReady) -> bool {
         // If no voter is better off, a slow disk may yet finish, a read needs no clock, and a delete
         // needs no room.
         let has_fit_peer = self.peers.iter().any(|it| !it.is_unfit);
@@ -167,14 +169,14 @@ impl Survey {
         }
     }
 
-    fn answering(&self) -> impl Iterator<Item = &PeerSurvey> {
+    fn answering_peers(&self) -> impl Iterator<Item = &PeerSurvey> {
         self.peers.iter().filter(|it| !it.is_silent)
     }
 
     /// Returns the answering voters whose link and disk are both fast.
-    fn fast(&self) -> impl Iterator<Item = &PeerSurvey> {
+    fn fast_peers(&self) -> impl Iterator<Item = &PeerSurvey> {
         let limit = self.timeout / SLOW_DIVISOR;
-        self.answering()
+        self.answering_peers()
             .filter(move |it| it.health.can_vote && it.commit_time().max(it.delay) < limit)
     }
 
@@ -184,25 +186,25 @@ impl Survey {
     }
 
     pub(super) fn reaches_majority(&self) -> bool {
-        self.is_majority(self.answering())
+        self.is_majority(self.answering_peers())
     }
 
     fn has_voting_majority(&self) -> bool {
-        self.is_majority(self.answering().filter(|it| it.health.can_vote))
+        self.is_majority(self.answering_peers().filter(|it| it.health.can_vote))
     }
 
     pub(super) fn has_deciding_peer(&self) -> bool {
-        self.answering().any(|it| it.health.can_decide)
+        self.answering_peers().any(|it| it.health.can_decide)
     }
 
     /// Whether a majority is in reach, directly or through one voter.
     pub(super) fn has_route(&self) -> bool {
-        self.reaches_majority() || self.answering().any(|it| it.health.reaches_majority)
+        self.reaches_majority() || self.answering_peers().any(|it| it.health.reaches_majority)
     }
 
     /// Counts the voters that this one reaches only over a slow link, or not at all.
     fn bad_links(&self) -> usize {
-        let good = self.answering().filter(|it| it.round_trip < self.timeout / SLOW_DIVISOR);
+        let good = self.answering_peers().filter(|it| it.round_trip < self.timeout / SLOW_DIVISOR);
         self.voters.saturating_sub(1 + good.count())
     }
 
@@ -214,7 +216,7 @@ impl Survey {
                 && !it.is_unfit
                 && it.health.bad_links.is_some_and(|theirs| theirs < self.bad_links())
         };
-        !self.is_majority(self.fast()) && self.fast().any(is_better)
+        !self.is_majority(self.fast_peers()) && self.fast_peers().any(is_better)
     }
 
     /// Returns what a voter with this `fitness` tells its peers.
@@ -226,7 +228,7 @@ impl Survey {
             reaches_majority: self.reaches_majority(),
             can_decide: can_vote && fitness.is_ok() && self.has_voting_majority(),
             commit_time: round_commit_time(self.commit_time.min(self.timeout)),
-            bad_links: self.is_majority(self.fast()).then(|| self.bad_links()),
+            bad_links: self.is_majority(self.fast_peers()).then(|| self.bad_links()),
         }
     }
 
@@ -244,25 +246,26 @@ impl Survey {
     }
 
     /// How long this node waits for another voter before it does without.
-    pub(super) fn patience(&self) -> Duration {
-        PATIENCE_MIN.max(PATIENCE_ATTEMPTS * self.attempt_time())
+    pub(super) fn failover_timeout(&self) -> Duration {
+        FAILOVER_MIN.max(FAILOVER_ATTEMPTS * self.attempt_time())
     }
 
     /// The same for a proposer. Taking over gains nothing if this node would have to wait for slow
     /// disks too. A disk that hangs is not worth waiting for.
-    pub(super) fn patience_with_proposer(&self) -> Duration {
+    pub(super) fn proposer_timeout(&self) -> Duration {
         let limit = self.timeout / 2;
         if self.busy_for >= limit {
-            return self.patience();
+            return self.failover_timeout();
         }
         let commits = self.fastest(|it| it.health.commit_time).filter(|it| *it < limit);
-        self.patience().max(PATIENCE_COMMITS * commits.fold(self.commit_time, Duration::max))
+        self.failover_timeout()
+            .max(FAILOVER_COMMITS * commits.fold(self.commit_time, Duration::max))
     }
 
     /// Returns the voters that are worth forwarding a batch to.
-    pub(super) fn prompt_voters(&self) -> Vec<Seat> {
-        let patience = self.patience_with_proposer();
-        self.peers.iter().filter(|it| it.delay < patience).map(|it| it.seat).collect()
+    pub(super) fn responsive_voters(&self) -> Vec<Seat> {
+        let wait = self.proposer_timeout();
+        self.peers.iter().filter(|it| it.delay < wait).map(|it| it.seat).collect()
     }
 }
 
@@ -472,8 +475,8 @@ mod tests {
     fn a_voter_waits_longer_for_a_proposer_if_its_own_majority_is_slow() {
         let mut case = Case::new();
         (case.b.delay, case.b.health.commit_time) = (ms(500), ms(400));
-        assert_eq!(case.survey().prompt_voters(), [case.c.seat]);
+        assert_eq!(case.survey().responsive_voters(), [case.c.seat]);
         case.c.health.commit_time = ms(400);
-        assert_eq!(case.survey().prompt_voters(), [case.b.seat, case.c.seat]);
+        assert_eq!(case.survey().responsive_voters(), [case.b.seat, case.c.seat]);
     }
 }

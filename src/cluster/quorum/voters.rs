@@ -25,12 +25,12 @@ const STATUS_WAIT: Duration = Duration::from_secs(2);
 /// A site that leaves may have to ask its hub over a slow link.
 const STAYING_WAIT: Duration = Duration::from_secs(20);
 /// The pause before looking again at something that is about to change.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The pause after a maintenance step has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Two nodes with one name would otherwise take the vote from each other all the time.
 const REGAIN_EVERY: Duration = Duration::from_secs(60);
-/// How many registers a voter settles at a time. Their states share a stream with all requests.
+/// How many registers a voter repairs at a time. Their states share a stream with all requests.
 const SETTLED_AT_ONCE: usize = 16;
 /// How many orphans a voter corrects in one interval.
 const ORPHANS_MAX: usize = 1024;
@@ -53,7 +53,7 @@ impl Quorum {
             return Err(QuorumError::Disabled);
         }
         let probes =
-            join_all(config.voters.iter().map(|it| self.0.probe(it.id, STATUS_WAIT))).await;
+            join_all(config.voters.iter().map(|it| self.0.probe_status(it.id, STATUS_WAIT))).await;
         let mut voters = Vec::new();
         for (voter, status) in config.voters.iter().zip(&probes) {
             let state = match status {
@@ -93,7 +93,7 @@ impl Quorum {
 
     /// Returns whether a connected node, which need not be a voter, confirms that it is not leaving.
     pub async fn is_staying(&self, id: NodeId) -> bool {
-        self.0.probe(id, STAYING_WAIT).await.is_some()
+        self.0.probe_status(id, STAYING_WAIT).await.is_some()
     }
 
     /// Returns whether a connected member is fit, and not among those that are `syncing`.
@@ -126,7 +126,7 @@ impl Quorum {
 
     /// Two processes are running with the id of `member`. If that is a voter's id, this reports that
     /// strong keys may have diverged.
-    pub(crate) async fn note_copy(&self, member: &Member) {
+    pub(crate) async fn on_duplicate_node(&self, member: &Member) {
         let votes = self.0.store.votes();
         if votes.view().config.names(member.id) {
             tracing::error!("{}", explain_divergence(&member.name));
@@ -148,8 +148,8 @@ impl Quorum {
     /// # Errors
     /// Fails without a change unless each of them reaches a majority of the old and the new voters.
     pub async fn set_voters(&self, names: &[String]) -> Result<QuorumStatus, QuorumError> {
-        let view = self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
-        let voters = self.0.identify(names).await?;
+        let view = self.0.await_founding(self.0.clock.instant() + self.0.timeout).await?;
+        let voters = self.0.resolve_voters(names).await?;
         self.0.change_voters(&view, voters).await?;
         self.await_votes().await
     }
@@ -167,15 +167,15 @@ impl Quorum {
     ) -> Result<QuorumStatus, QuorumError> {
         if self.0.is_standalone {
             // It founds its quorum by itself, and may have just started.
-            self.0.founded(self.0.clock.instant() + self.0.timeout).await?;
+            self.0.await_founding(self.0.clock.instant() + self.0.timeout).await?;
         }
         let is_founded = self.0.store.votes().view().config.is_founded();
-        let voters = if is_founded { Vec::new() } else { self.0.identify(names).await? };
-        let _ = timeout(self.0.timeout, self.0.hear_configs()).await;
+        let voters = if is_founded { Vec::new() } else { self.0.resolve_voters(names).await? };
+        let _ = timeout(self.0.timeout, self.0.await_peer_configs()).await;
         let view = self.0.store.votes().view();
         if !is_founded && !view.config.is_founded() {
-            self.0.check_company(is_forced)?;
-            return self.found(&view, voters, sync).await;
+            self.0.check_not_alone(is_forced)?;
+            return self.found_quorum(&view, voters, sync).await;
         }
         let VoterConfig { voters, is_standalone, .. } = &*view.config;
         let is_same =
@@ -201,30 +201,33 @@ impl Quorum {
         if !self.0.store.votes().view().config.exists() {
             return Err(QuorumError::Disabled);
         }
-        self.0.check_company(is_forced)?;
+        self.0.check_not_alone(is_forced)?;
         let view = self.0.store.votes().view();
-        if !is_forced && view.config.is_founded() && self.0.settle(Register::CONFIG).await.is_ok() {
+        if !is_forced
+            && view.config.is_founded()
+            && self.0.noop_round(Register::CONFIG).await.is_ok()
+        {
             return Err(QuorumError::Unsafe(IS_WORKING));
         }
-        let voters = self.0.identify(names).await?;
+        let voters = self.0.resolve_voters(names).await?;
         if !is_forced {
             // A connection outlasts its peer for a few seconds.
             let peers = self.0.peers.lock().clone();
-            let probes = peers.iter().map(|peer| self.0.probe(peer.channel.id, STATUS_WAIT));
+            let probes = peers.iter().map(|peer| self.0.probe_status(peer.channel.id, STATUS_WAIT));
             if join_all(probes).await.iter().all(Option::is_none) {
                 return Err(QuorumError::Unsafe(IS_ALONE));
             }
         }
-        self.found(&view, voters, sync).await
+        self.found_quorum(&view, voters, sync).await
     }
 
-    async fn found<F: Future<Output = Result<(), String>>>(
+    async fn found_quorum<F: Future<Output = Result<(), String>>>(
         &self,
         before: &QuorumView,
         voters: Vec<Voter>,
         sync: impl Fn() -> F,
     ) -> Result<QuorumStatus, QuorumError> {
-        let view = self.0.found(before, sync).await?;
+        let view = self.0.begin_generation(before, sync).await?;
         self.0.change_voters(&view, voters).await.map_err(|error| match error {
             QuorumError::NoQuorum(why) => QuorumError::NoQuorum(format!(
                 "the quorum has begun with this node as its only voter, but {why}; finish with `kvs \
@@ -246,7 +249,7 @@ impl Quorum {
             {
                 return Ok(status);
             }
-            sleep(LOOK_AGAIN).await;
+            sleep(POLL_INTERVAL).await;
         }
         Err(QuorumError::OutcomeUnknown)
     }
@@ -259,7 +262,7 @@ fn explain_divergence(voter: &str) -> String {
     )
 }
 
-fn overtaken() -> QuorumError {
+fn concurrent_change_error() -> QuorumError {
     QuorumError::NoQuorum("another change of voters came first".to_owned())
 }
 
@@ -272,7 +275,7 @@ impl QuorumShared {
     }
 
     /// Asks a node for its status once.
-    async fn probe(&self, node: NodeId, within: Duration) -> Option<VoterStatus> {
+    async fn probe_status(&self, node: NodeId, within: Duration) -> Option<VoterStatus> {
         match timeout(within, self.ask(node, VoterRequest { config: 0, kind: RequestKind::Status }))
             .await
         {
@@ -282,13 +285,13 @@ impl QuorumShared {
     }
 
     pub(super) async fn reaches_majority(&self, nodes: &[Voter]) -> bool {
-        let probes = nodes.iter().map(|node| self.probe(node.id, STATUS_WAIT));
+        let probes = nodes.iter().map(|node| self.probe_status(node.id, STATUS_WAIT));
         let answers = probes.collect::<FuturesUnordered<_>>().filter_map(std::future::ready);
         let needed = majority_of(nodes.len());
         answers.take(needed).count().await == needed
     }
 
-    fn check_company(&self, is_forced: bool) -> Result<(), QuorumError> {
+    fn check_not_alone(&self, is_forced: bool) -> Result<(), QuorumError> {
         let is_alone = self.peers.lock().is_empty();
         if is_alone && !is_forced { Err(QuorumError::Unsafe(IS_ALONE)) } else { Ok(()) }
     }
@@ -307,7 +310,7 @@ impl QuorumShared {
         let runs = nodes.iter().map(|node| async move {
             let reply = match self.peer(node.id) {
                 Some(peer) => {
-                    let reply = self.send(&peer, config, rpc.clone(), deadline);
+                    let reply = self.send_rpc(&peer, config, rpc.clone(), deadline);
                     timeout(within, reply).await.ok().flatten()
                 }
                 None if node.id == self.id => {
@@ -327,7 +330,7 @@ impl QuorumShared {
         let peer = self.peer_named(name).map(|peer| peer.channel.id);
         let id = if name == self.name { Some(self.id) } else { peer };
         match id {
-            Some(id) if self.probe(id, STATUS_WAIT).await.is_some() => {
+            Some(id) if self.probe_status(id, STATUS_WAIT).await.is_some() => {
                 Ok(Voter { name: name.to_owned(), id })
             }
             _ => Err(QuorumError::NoQuorum(format!(
@@ -339,7 +342,7 @@ impl QuorumShared {
 
     /// Finds the running nodes with these names, and checks that they could work together. Nodes that
     /// have just started get some time to connect.
-    async fn identify(&self, names: &[String]) -> Result<Vec<Voter>, QuorumError> {
+    async fn resolve_voters(&self, names: &[String]) -> Result<Vec<Voter>, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
         loop {
             let check = async {
@@ -350,7 +353,7 @@ impl QuorumShared {
                 Ok(voters)
             };
             match check.await {
-                Err(_) if self.clock.instant() < deadline => sleep(LOOK_AGAIN).await,
+                Err(_) if self.clock.instant() < deadline => sleep(POLL_INTERVAL).await,
                 found => return found,
             }
         }
@@ -368,17 +371,21 @@ impl QuorumShared {
         self.call_all(&next.voters, &reach, 2 * STATUS_WAIT, failure).await?;
         // The configuration travels ahead of a request, so this makes sure that all of them have
         // it.
-        join_all(next.voters.iter().map(|voter| self.probe(voter.id, STATUS_WAIT))).await;
+        join_all(next.voters.iter().map(|voter| self.probe_status(voter.id, STATUS_WAIT))).await;
         let failure = "cannot fetch the strong keys from a majority of the present voters";
         self.call_all(&next.voters, &Rpc::Fetch, FETCH_WAIT, failure).await?;
-        self.elect(old, next).await
+        self.choose_next_config(old, next).await
     }
 
     /// Has the voters choose `next` as the successor of the `current` configuration.
-    async fn elect(&self, current: &QuorumView, next: VoterConfig) -> Result<(), QuorumError> {
+    async fn choose_next_config(
+        &self,
+        current: &QuorumView,
+        next: VoterConfig,
+    ) -> Result<(), QuorumError> {
         debug_assert_eq!(next.previous, current.config.voters, "the new voters fetch from these");
         let task = Task::Elect(current.config_id, Box::new(next.clone()));
-        let elected = self.perform(|_| Register::CONFIG, task).await;
+        let elected = self.run_task(|_| Register::CONFIG, task).await;
         let is_over = |view: &QuorumView| view.config_id != current.config_id;
         // The end of the epoch can fail the very request that caused it. The new configuration
         // shows the outcome.
@@ -387,11 +394,11 @@ impl QuorumShared {
         }
         let learned = timeout(self.timeout, self.store.votes().await_view(is_over)).await;
         let chosen = learned.map_err(|_| QuorumError::OutcomeUnknown)?.config;
-        if chosen.voters == next.voters { Ok(()) } else { Err(overtaken()) }
+        if chosen.voters == next.voters { Ok(()) } else { Err(concurrent_change_error()) }
     }
 
     /// Begins a generation with this node as its only voter.
-    async fn found<F: Future<Output = Result<(), String>>>(
+    async fn begin_generation<F: Future<Output = Result<(), String>>>(
         &self,
         before: &QuorumView,
         sync: impl Fn() -> F,
@@ -425,9 +432,10 @@ impl QuorumShared {
         store.votes().begin_founding(&before.config, founding.clone()).await?;
         let view = self.view_under(&founding)?;
 
-        let gathered =
-            try_join_all(peers.iter().map(|peer| self.gather_votes(&view, peer.channel.id)));
-        timeout(FETCH_WAIT, gathered).await.map_err(|_| self.no_quorum())??;
+        let fetched = try_join_all(
+            peers.iter().map(|peer| self.fetch_founding_votes(&view, peer.channel.id)),
+        );
+        timeout(FETCH_WAIT, fetched).await.map_err(|_| self.no_quorum_error())??;
         sync().await.map_err(QuorumError::NoQuorum)?;
 
         let (mut registers, latest) =
@@ -452,14 +460,18 @@ impl QuorumShared {
     /// Returns this node's view, unless another configuration has replaced `config`.
     fn view_under(&self, config: &VoterConfig) -> Result<QuorumView, QuorumError> {
         let view = self.store.votes().view();
-        if *view.config == *config { Ok(view) } else { Err(overtaken()) }
+        if *view.config == *config { Ok(view) } else { Err(concurrent_change_error()) }
     }
 
     /// Fetches a node's votes for a founding, if it answers.
-    async fn gather_votes(&self, founding: &QuorumView, node: NodeId) -> Result<(), QuorumError> {
+    async fn fetch_founding_votes(
+        &self,
+        founding: &QuorumView,
+        node: NodeId,
+    ) -> Result<(), QuorumError> {
         debug_assert!(!founding.config.is_founded(), "nobody may vote under this configuration");
-        match self.probe(node, STATUS_WAIT).await {
-            Some(status) if status.config != founding.config_id => Err(overtaken()),
+        match self.probe_status(node, STATUS_WAIT).await {
+            Some(status) if status.config != founding.config_id => Err(concurrent_change_error()),
             // It has stored the configuration and stopped voting, so what it hands over is final.
             Some(_) => Ok(self.fetch_pages(founding, node).await?),
             None => Ok(()),
@@ -471,7 +483,9 @@ impl QuorumShared {
         // A former member keeps the voters of its cluster.
         let has_voters = |config: &VoterConfig| config.exists() && !config.voters.is_empty();
         while self.is_standalone && !has_voters(&self.store.votes().view().config) {
-            if let Err(error) = self.found(&self.store.votes().view(), || async { Ok(()) }).await {
+            if let Err(error) =
+                self.begin_generation(&self.store.votes().view(), || async { Ok(()) }).await
+            {
                 tracing::debug!(%error, "cannot found the quorum; trying again");
                 sleep(RETRY_DELAY).await;
             }
@@ -531,29 +545,29 @@ impl QuorumShared {
         };
         if seat.id != self.id {
             sleep_until(may_regain_at).await;
-            return self.regain(view).await;
+            return self.reclaim_seat(view).await;
         }
         if !view.votes(self.id) {
-            return Ok(self.fetch(view).await?);
+            return Ok(self.fetch_registers(view).await?);
         }
         if config.voters.len() > 1 {
             // On slow disks, the first request could not afford this commit.
             self.count_start().await?;
         }
-        self.run_settler().await
+        self.run_register_repair().await
     }
 
     /// Takes the place of the voter that had this node's name before its disk was lost.
-    async fn regain(&self, view: &QuorumView) -> Result<(), QuorumError> {
+    async fn reclaim_seat(&self, view: &QuorumView) -> Result<(), QuorumError> {
         let mut voters = view.config.voters.clone();
         for voter in voters.iter_mut().filter(|voter| voter.name == self.name) {
             voter.id = self.id;
         }
-        self.elect(view, view.config.followed_by(voters)).await
+        self.choose_next_config(view, view.config.followed_by(voters)).await
     }
 
     /// Fetches from a majority of the present voters, unless this node is one that votes.
-    pub(super) async fn fetch_ahead(&self, view: &QuorumView) -> Result<(), WriteError> {
+    pub(super) async fn prefetch_registers(&self, view: &QuorumView) -> Result<(), WriteError> {
         if view.votes(self.id) {
             return Ok(());
         }
@@ -565,7 +579,7 @@ impl QuorumShared {
 
     /// Fetches the registers, and starts to vote. Every chosen state is at a majority of the previous
     /// voters, and at each voter that has already fetched.
-    async fn fetch(&self, view: &QuorumView) -> Result<(), WriteError> {
+    async fn fetch_registers(&self, view: &QuorumView) -> Result<(), WriteError> {
         let config = &view.config;
         debug_assert!(config.is_founded() && config.seat(self.id).is_some());
         let newcomers = config.voters.iter().filter(|voter| !config.previous.contains(voter));
@@ -599,13 +613,13 @@ impl QuorumShared {
         let QuorumView { config, config_id, .. } = view;
         let request = VoterRequest { config: *config_id, kind: RequestKind::Status };
         let ready = loop {
-            if let VoterReply::Status(status) = self.call(source.id, &request).await
+            if let VoterReply::Status(status) = self.ask_until_answered(source.id, &request).await
                 && status.config == *config_id
                 && (since..=config.epoch).contains(&status.ready)
             {
                 break status.ready;
             }
-            sleep(2 * LOOK_AGAIN).await;
+            sleep(2 * POLL_INTERVAL).await;
         };
         self.fetch_pages(view, source.id).await?;
         Ok(ready)
@@ -618,7 +632,7 @@ impl QuorumShared {
             let known =
                 self.store.votes().accepted_ballots().split_off(&from).into_iter().collect();
             let request = VoterRequest { config, kind: RequestKind::Fetch { from, known } };
-            if let VoterReply::Page(page) = self.call(source, &request).await {
+            if let VoterReply::Page(page) = self.ask_until_answered(source, &request).await {
                 next = page.next;
                 self.store.votes().adopt_page(config, page).await?;
             }
@@ -628,7 +642,7 @@ impl QuorumShared {
 
     /// Brings this node's votes and its replica into line with the registers: after a proposer has
     /// died, after this node has missed writes, and after a node has brought orphans.
-    async fn run_settler(&self) -> Result<(), QuorumError> {
+    async fn run_register_repair(&self) -> Result<(), QuorumError> {
         let mut unsettled_before = BTreeMap::new();
         let mut orphans_before = BTreeMap::new();
         loop {
@@ -648,7 +662,7 @@ impl QuorumShared {
                 unsettled_before.clone_from(&unsettled);
             }
             let orphans = self.store.votes().orphans(ORPHANS_MAX).await?;
-            // Whatever has changed since the last look is being taken care of.
+            // Whatever has changed since the last check is being taken care of.
             unsettled_before.retain(|register, ballot| unsettled.get(register) == Some(ballot));
             orphans_before.retain(|key, timestamp| orphans.get(key) == Some(timestamp));
             let config = self.store.votes().view().config;
@@ -660,7 +674,7 @@ impl QuorumShared {
             // One register that fails must not hold up the others.
             stream::iter(tasks)
                 .for_each_concurrent(SETTLED_AT_ONCE, |(register, task)| async move {
-                    if self.perform(move |_| register, task).await.is_ok() {
+                    if self.run_task(move |_| register, task).await.is_ok() {
                         let _ = self.store.votes().note_lost(register, false);
                     }
                 })
@@ -671,7 +685,7 @@ impl QuorumShared {
     }
 
     /// Makes an attempt that changes nothing.
-    pub(super) async fn settle(&self, register: Register) -> Result<(), QuorumError> {
-        self.perform(|_| register, Task::Settle).await.map(drop)
+    pub(super) async fn noop_round(&self, register: Register) -> Result<(), QuorumError> {
+        self.run_task(|_| register, Task::Settle).await.map(drop)
     }
 }

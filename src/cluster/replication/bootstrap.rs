@@ -97,7 +97,7 @@ pub(super) struct Bootstrap {
 
 /// The next actions for a waiting node.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Advice {
+pub(super) struct NextActions {
     /// Whether to start serving.
     pub(super) serve: bool,
     /// The members to sync with.
@@ -105,7 +105,7 @@ pub(super) struct Advice {
     /// The reason for waiting, or empty if only the timeout remains.
     pub(super) waits_for: String,
     /// Whether to log the reason now.
-    pub(super) say: bool,
+    pub(super) should_log: bool,
 }
 
 impl Bootstrap {
@@ -115,13 +115,13 @@ impl Bootstrap {
 
     /// Decides what to do next. `candidates` are the running members that this node may sync with.
     /// `absent` names the other members, if the cluster is known to have data.
-    pub(super) fn look(
+    pub(super) fn evaluate(
         &mut self,
         now: Instant,
         candidates: &[Candidate],
         seeds: &[SeedAnswer],
         absent: Option<&BTreeSet<String>>,
-    ) -> Advice {
+    ) -> NextActions {
         let missing = seeds.iter().filter(|seed| seed.error.is_some() || candidates.is_empty());
         let missing: Vec<_> = missing.filter(|_| !self.serve_alone).map(describe_seed).collect();
         if !missing.is_empty() {
@@ -145,7 +145,7 @@ impl Bootstrap {
             }
         }
         if waited && words.is_empty() {
-            return Advice { serve: true, ..Advice::default() };
+            return NextActions { serve: true, ..NextActions::default() };
         }
         words.extend(missing);
         let mut ask = Vec::new();
@@ -164,16 +164,16 @@ impl Bootstrap {
             // Serving alone would only hide the problem, and could split a new cluster.
             words.extend((!is_first_day).then(|| REMEDY.to_owned()));
         }
-        Advice { ask, ..self.waits_for(now, words.join("; ")) }
+        NextActions { ask, ..self.waits_for(now, words.join("; ")) }
     }
 
-    fn waits_for(&mut self, now: Instant, what: String) -> Advice {
+    fn waits_for(&mut self, now: Instant, what: String) -> NextActions {
         let is_due = now.saturating_duration_since(self.logged_at) >= LONG_PAUSE;
-        let say = is_due && !what.is_empty();
-        if say {
+        let should_log = is_due && !what.is_empty();
+        if should_log {
             self.logged_at = now;
         }
-        Advice { waits_for: what, say, ..Advice::default() }
+        NextActions { waits_for: what, should_log, ..NextActions::default() }
     }
 }
 
@@ -228,9 +228,9 @@ mod tests {
         }
     }
 
-    fn after(waited: Duration, serve_alone: bool, members: &[Candidate]) -> Advice {
+    fn after(waited: Duration, serve_alone: bool, members: &[Candidate]) -> NextActions {
         let began = Clock::system().instant();
-        Bootstrap::new(began, WAIT, serve_alone).look(began + waited, members, &[], None)
+        Bootstrap::new(began, WAIT, serve_alone).evaluate(began + waited, members, &[], None)
     }
 
     #[test]
@@ -246,7 +246,7 @@ mod tests {
             let now = Clock::system().instant();
             let others = std::slice::from_ref(other);
             let absent = (!is_empty).then(BTreeSet::new);
-            Bootstrap::new(now, WAIT, false).look(now, others, &seeds, absent.as_ref()).serve
+            Bootstrap::new(now, WAIT, false).evaluate(now, others, &seeds, absent.as_ref()).serve
         };
         let empty = member(true, Reach::Reached, true);
         let up = empty.gossip;
@@ -263,20 +263,27 @@ mod tests {
 
     #[test]
     fn a_node_that_knows_of_data_serves_only_once_every_member_is_equal() {
-        let look = |serve_alone, members: &[Candidate], absent: &[&str]| {
+        let evaluate = |serve_alone, members: &[Candidate], absent: &[&str]| {
             let began = Clock::system().instant();
             let absent = absent.iter().map(|name| (*name).to_owned()).collect();
-            Bootstrap::new(began, WAIT, serve_alone).look(began + WAIT, members, &[], Some(&absent))
+            Bootstrap::new(began, WAIT, serve_alone).evaluate(
+                began + WAIT,
+                members,
+                &[],
+                Some(&absent),
+            )
         };
         let equal = [member(true, Reach::Reached, true)];
-        assert!(look(false, &equal, &[]).serve);
-        assert!(look(false, &equal, &["n2"]).waits_for.contains("n2 may have data and is away"));
-        assert!(look(true, &equal, &["n2"]).serve);
-        assert!(look(false, &[], &[]).waits_for.contains("knows no other member"));
-        assert!(!look(false, &[member(true, Reach::Unreached, true)], &[]).serve);
+        assert!(evaluate(false, &equal, &[]).serve);
+        assert!(
+            evaluate(false, &equal, &["n2"]).waits_for.contains("n2 may have data and is away")
+        );
+        assert!(evaluate(true, &equal, &["n2"]).serve);
+        assert!(evaluate(false, &[], &[]).waits_for.contains("knows no other member"));
+        assert!(!evaluate(false, &[member(true, Reach::Unreached, true)], &[]).serve);
         let waiting = [Candidate { misses_member: true, ..member(true, Reach::Reached, true) }];
-        assert!(look(false, &waiting, &[]).waits_for.contains("waiting for a member"));
-        assert!(look(true, &waiting, &[]).serve);
+        assert!(evaluate(false, &waiting, &[]).waits_for.contains("waiting for a member"));
+        assert!(evaluate(true, &waiting, &[]).serve);
     }
 
     #[test]
@@ -293,17 +300,17 @@ mod tests {
         let error = Some("its name cannot be resolved".to_owned());
         let mut seeds =
             [SeedAnswer { seed: "a".to_owned(), addresses: Vec::new(), error, is_locked: false }];
-        assert!(Bootstrap::new(began, WAIT, true).look(began + WAIT, &[], &seeds, None).serve);
+        assert!(Bootstrap::new(began, WAIT, true).evaluate(began + WAIT, &[], &seeds, None).serve);
         let mut rule = Bootstrap::new(began, WAIT, false);
         let empty = [member(true, Reach::Reached, true)];
-        let reason = rule.look(began + 9 * WAIT, &empty, &seeds, None).waits_for;
+        let reason = rule.evaluate(began + 9 * WAIT, &empty, &seeds, None).waits_for;
         assert!(reason.contains("resolved") && reason.ends_with(CHECK_PORTS), "{reason}");
         seeds[0].error = None;
         assert!(
-            !rule.look(began + 9 * WAIT, &empty, &seeds, None).serve,
+            !rule.evaluate(began + 9 * WAIT, &empty, &seeds, None).serve,
             "it may be another member"
         );
-        assert!(rule.look(began + 10 * WAIT, &empty, &seeds, None).serve);
+        assert!(rule.evaluate(began + 10 * WAIT, &empty, &seeds, None).serve);
     }
 
     #[test]
@@ -316,7 +323,7 @@ mod tests {
     fn a_new_node_waits_for_an_unreachable_member_that_may_have_data() {
         let silent = member(false, Reach::Unreached, false);
         let advice = after(WAIT * 100, false, std::slice::from_ref(&silent));
-        assert!(!advice.serve && advice.say && advice.ask.is_empty());
+        assert!(!advice.serve && advice.should_log && advice.ask.is_empty());
         let words = "n1 at 10.0.0.1:7947 is not responding: no answer within 5 s";
         assert_eq!(advice.waits_for, format!("{words}; {CHECK_PORTS}; {REMEDY}"));
         assert!(

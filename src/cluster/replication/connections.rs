@@ -49,7 +49,7 @@ impl PeerConnections {
         if let Some(old) = self.get(id)
             && old.peer() == connection.peer()
         {
-            connection.pacer().replaced(&old.pacer());
+            connection.pacer().inherit_from(&old.pacer());
         }
         self.all.insert(id, connection);
     }

@@ -45,7 +45,7 @@ impl Dials {
     }
 
     /// Dials a member that gossip has found, unless it is too soon after a failure.
-    pub(super) fn found(&mut self, Found { member, round_trip, .. }: Found) {
+    pub(super) fn on_found(&mut self, Found { member, round_trip, .. }: Found) {
         let now = self.shared.clock.instant();
         let attempts = self.attempts.get(&(member.id, member.peer));
         // A member that has restarted may have been repaired.
@@ -99,22 +99,22 @@ impl Dials {
         loop {
             match self.under_way.next().await? {
                 (member, Ok(link)) => {
-                    self.count("connected");
+                    self.count_dial("connected");
                     self.attempts.remove(&(member.id, member.peer));
                     return Some(link);
                 }
-                (member, Err(error)) => self.failed(&member, &error),
+                (member, Err(error)) => self.on_failure(&member, &error),
             }
         }
     }
 
-    fn failed(&mut self, member: &Member, error: &PeerError) {
+    fn on_failure(&mut self, member: &Member, error: &PeerError) {
         let reason = match error {
             PeerError::Unreachable(_) => "unreachable",
             PeerError::Rejected(_) => "refused",
             PeerError::Malformed(_) => "malformed",
         };
-        self.count(reason);
+        self.count_dial(reason);
         let key = (member.id, member.peer);
         let old = self.shared.connections().get(member.id).cloned();
         if old.is_some_and(|old| !old.is_stale()) {
@@ -128,11 +128,11 @@ impl Dials {
                 Some(now + PAUSE_MAX.min((now - attempts.since) / FAILURE_PER_PAUSE));
         }
         let why = error.to_string();
-        self.shared.statuses.unreached(member, &why, reason);
+        self.shared.statuses.on_dial_failed(member, &why, reason);
         self.shared.waiters.fail(member.id, &why);
     }
 
-    fn count(&self, outcome: &'static str) {
+    fn count_dial(&self, outcome: &'static str) {
         self.shared.metrics.peer_dials.get_or_create(&[("outcome", outcome)]).inc();
     }
 }

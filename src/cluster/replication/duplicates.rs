@@ -24,7 +24,7 @@ const PROCESSES_MAX: usize = 1024;
 pub(super) struct Processes(VecDeque<(NodeId, Timestamp)>);
 
 impl Processes {
-    pub(super) fn note(&mut self, peer: &Member) {
+    pub(super) fn insert(&mut self, peer: &Member) {
         if self.position(peer).is_none() {
             if self.0.len() == PROCESSES_MAX {
                 self.0.pop_front();
@@ -48,11 +48,11 @@ impl Processes {
 }
 
 /// Returns the connection of another process that has the name of `peer`.
-pub(super) fn namesake(shared: &Shared, peer: &Member) -> Option<Arc<PeerConnection>> {
-    let is_namesake = |other: &Member| {
+pub(super) fn duplicate_peer(shared: &Shared, peer: &Member) -> Option<Arc<PeerConnection>> {
+    let is_duplicate = |other: &Member| {
         other.name == peer.name && (other.id, other.started_at) != (peer.id, peer.started_at)
     };
-    shared.connections().iter().find(|it| is_namesake(it.peer())).cloned()
+    shared.connections().iter().find(|it| is_duplicate(it.peer())).cloned()
 }
 
 /// Whether the `old` process has made way, so that the `new` one is a restart or a replacement.
@@ -64,7 +64,11 @@ pub(super) fn is_gone(old: &PeerConnection, new: &dyn Link) -> bool {
 
 /// Waits until the `old` process has answered or is gone. If it answers, this sends the `new` one
 /// away and returns `false`.
-pub(super) async fn outlasts(shared: &Shared, old: &Arc<PeerConnection>, new: &dyn Link) -> bool {
+pub(super) async fn is_still_alive(
+    shared: &Shared,
+    old: &Arc<PeerConnection>,
+    new: &dyn Link,
+) -> bool {
     // What is still on its way may have been sent before a crash.
     sleep(SHORT_PAUSE + 2 * old.round_trip()).await;
     let received = old.link.received();
@@ -75,7 +79,7 @@ pub(super) async fn outlasts(shared: &Shared, old: &Arc<PeerConnection>, new: &d
             return true;
         }
         if old.link.received() != received {
-            send_away(shared, new, old.peer()).await;
+            reject_duplicate(shared, new, old.peer()).await;
             return false;
         }
         sleep(SHORT_PAUSE).await;
@@ -84,7 +88,7 @@ pub(super) async fn outlasts(shared: &Shared, old: &Arc<PeerConnection>, new: &d
 
 /// Tells the `second` process with a name to exit. The returned future reports the harm that it may
 /// have done.
-pub(super) fn send_away(
+pub(super) fn reject_duplicate(
     shared: &Shared,
     second: &dyn Link,
     first: &Member,
@@ -97,7 +101,7 @@ pub(super) fn send_away(
     let is_copy = duplicate.id == first.id;
     async move {
         if is_copy {
-            quorum.note_copy(&duplicate).await;
+            quorum.on_duplicate_node(&duplicate).await;
         }
     }
 }

@@ -59,7 +59,7 @@ pub async fn leave(
         // Another leave request is already in progress.
         return Err(WriteError::ShuttingDown.into());
     }
-    let done = match hand_over(store, quorum, sync, clock).await {
+    let done = match await_replicated(store, quorum, sync, clock).await {
         _ if force => Ok(()),
         Ok(()) if quorum.depends_on_this_node().await => Err(LeaveError::Needed),
         done => done,
@@ -67,7 +67,7 @@ pub async fn leave(
     done.inspect_err(|_| store.admission().resume_writes())
 }
 
-async fn hand_over(
+async fn await_replicated(
     store: &Store,
     quorum: &Quorum,
     sync: &mpsc::Sender<SyncRequest>,

@@ -28,7 +28,7 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
 }
 
 async fn run_tasks(shared: &Arc<Shared>, connection: &Arc<PeerConnection>) -> Closed {
-    let _ending = Ending { connection, shared };
+    let _ending = ConnectionGuard { connection, shared };
     let mut tasks = JoinSet::new();
     tasks.spawn(push::run_push(shared.clone(), connection.clone()));
     tasks.spawn(system::run_sender(shared.clone(), connection.clone()));
@@ -59,7 +59,13 @@ async fn serve_streams(
             Ok(accepted) => accepted,
             Err(closed) => return closed,
         };
-        streams.spawn(serve(shared.clone(), connection.clone(), quorum.clone(), kind, stream));
+        streams.spawn(serve_stream(
+            shared.clone(),
+            connection.clone(),
+            quorum.clone(),
+            kind,
+            stream,
+        ));
         std::iter::from_fn(|| streams.try_join_next()).for_each(log_panic);
     }
 }
@@ -72,7 +78,7 @@ async fn watch_silence(shared: &Shared, connection: &PeerConnection, quorum: &Qu
         shared.clock.tick(interval).await;
         let liveness = connection.pacer().tick(connection.link.received(), connection.round_trip());
         match liveness {
-            Liveness::Heard => shared.statuses.heard(connection.peer().id),
+            Liveness::Heard => shared.statuses.on_heard(connection.peer().id),
             Liveness::Quiet => {}
             Liveness::Overdue | Liveness::Silent => connection.heartbeat_due.notify_one(),
             Liveness::Lost => return,
@@ -87,12 +93,12 @@ async fn watch_silence(shared: &Shared, connection: &PeerConnection, quorum: &Qu
 }
 
 /// Closes and unregisters a connection however its task ends.
-struct Ending<'a> {
+struct ConnectionGuard<'a> {
     connection: &'a PeerConnection,
     shared: &'a Shared,
 }
 
-impl Drop for Ending<'_> {
+impl Drop for ConnectionGuard<'_> {
     fn drop(&mut self) {
         let Self { connection, shared } = *self;
         tracing::debug!(peer = %connection.peer().name, "a connection ended");
@@ -106,7 +112,7 @@ impl Drop for Ending<'_> {
 }
 
 /// Serves an incoming stream until it closes. If a session fails, sends the reason to the peer.
-async fn serve(
+async fn serve_stream(
     shared: Arc<Shared>,
     connection: Arc<PeerConnection>,
     quorum: QuorumLink,
@@ -124,8 +130,8 @@ async fn serve(
         StreamKind::Session => {
             unless_foreign(&quorum, session::respond(&shared, &connection, &mut stream)).await
         }
-        StreamKind::System => system::learn(&shared, from, &mut stream).await,
-        StreamKind::Quorum => quorum.answer(&mut stream).await.map_err(StreamError::from),
+        StreamKind::System => system::merge_updates(&shared, from, &mut stream).await,
+        StreamKind::Quorum => quorum.serve_requests(&mut stream).await.map_err(StreamError::from),
         StreamKind::Forward => quorum.serve_forwards(&mut stream).await.map_err(StreamError::from),
         StreamKind::CatchUp => quorum.serve_catch_up(&mut stream).await.map_err(StreamError::from),
     };
@@ -133,7 +139,7 @@ async fn serve(
     if matches!(error, StreamError::Clocks) {
         // Start an outgoing session so that the problem also appears in this node's status and log.
         shared.request_session(from.id);
-        return end_with(&mut stream, &Response::WrongClock).await;
+        return send_and_finish(&mut stream, &Response::WrongClock).await;
     }
     let response = match error {
         // The initiator ends a session early when it has to wait for its turn.
@@ -156,7 +162,7 @@ async fn serve(
         }
     };
     if kind == StreamKind::Session {
-        end_with(&mut stream, &response).await;
+        send_and_finish(&mut stream, &response).await;
     }
 }
 
@@ -168,7 +174,7 @@ async fn unless_foreign(
     quorum.unless_foreign(merge).await.map_err(StreamError::OtherQuorum)?
 }
 
-async fn end_with(stream: &mut Stream, response: &Response) {
+async fn send_and_finish(stream: &mut Stream, response: &Response) {
     let _ = send(stream, response).await;
     let _ = stream.finish().await;
 }

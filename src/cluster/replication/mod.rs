@@ -186,19 +186,19 @@ impl Replication {
                         break;
                     }
                     let members = self.members.borrow_and_update().clone();
-                    peers.follow(&members);
+                    peers.on_members_changed(&members);
                 }
                 Ok(()) = connected.changed() => {
                     let members = self.members.borrow().clone();
-                    peers.follow(&members);
+                    peers.on_members_changed(&members);
                 }
-                Some(link) = self.incoming.recv() => peers.adopt(link, false),
-                Some(link) = peers.dials.next_link() => peers.adopt(link, true),
+                Some(link) = self.incoming.recv() => peers.add_connection(link, false),
+                Some(link) = peers.dials.next_link() => peers.add_connection(link, true),
                 Some(ended) = peers.contenders.join_next() => match ended {
-                    Ok(Some((link, is_dialed))) => peers.adopt(link, is_dialed),
+                    Ok(Some((link, is_dialed))) => peers.add_connection(link, is_dialed),
                     ended => log_panic(ended),
                 },
-                Some(found) = self.found.recv() => peers.dials.found(found),
+                Some(found) = self.found.recv() => peers.dials.on_found(found),
                 Some(request) = self.requests.recv() => peers.sync_all(request),
                 () = &mut next => {
                     peers.sync_one();
@@ -207,7 +207,7 @@ impl Replication {
                 () = &mut poll, if shared.is_syncing() => {
                     let syncing = self.syncing_members.borrow();
                     let seeds = self.seeds.borrow();
-                    if peers.look(&mut rule, &syncing, &seeds, &self.waits_for) {
+                    if peers.poll_bootstrap(&mut rule, &syncing, &seeds, &self.waits_for) {
                         peers.start_serving();
                     }
                     poll.set(sleep(SHORT_PAUSE));
@@ -244,7 +244,7 @@ async fn publish_connected(shared: Arc<Shared>) {
         let connected: Connected =
             shared.connections().live().map(|it| (it.peer().id, it.peer().clone())).collect();
         if *shared.connected.borrow() != connected {
-            shared.statuses.show_connected(&connected);
+            shared.statuses.set_connected(&connected);
             shared.connected.send_replace(connected);
             shared.wake_pushers();
         }
@@ -255,7 +255,7 @@ async fn publish_connected(shared: Arc<Shared>) {
 struct Peers {
     /// The other members that are up.
     up: BTreeMap<NodeId, Member>,
-    /// New connections that wait for a namesake to go, each with whether this node dialed.
+    /// New connections that wait for a duplicate to go, each with whether this node dialed.
     contenders: JoinSet<Option<(Arc<dyn Link>, bool)>>,
     met: duplicates::Processes,
     /// Whether [`Self::start_serving`] was called.
@@ -295,19 +295,21 @@ impl Peers {
 
     /// Starts using a new connection. It replaces any other to the same member, unless the two have
     /// crossed. Then both ends keep the one that the lesser id dialed.
-    fn adopt(&mut self, link: Arc<dyn Link>, is_dialed: bool) {
+    fn add_connection(&mut self, link: Arc<dyn Link>, is_dialed: bool) {
         let shared = &self.shared;
         if link.peer().name == shared.me.name {
             // Only a third member can tell which of the two came first.
             return link.close(Closed::Lost);
         }
-        if let Some(old) = duplicates::namesake(shared, link.peer()) {
+        if let Some(old) = duplicates::duplicate_peer(shared, link.peer()) {
             if self.met.is_original(&*link, &old) {
-                self.tasks.spawn(duplicates::send_away(shared, &*old.link, link.peer()));
+                self.tasks.spawn(duplicates::reject_duplicate(shared, &*old.link, link.peer()));
             } else if !duplicates::is_gone(&old, &*link) {
                 let shared = shared.clone();
                 self.contenders.spawn(async move {
-                    duplicates::outlasts(&shared, &old, &*link).await.then_some((link, is_dialed))
+                    duplicates::is_still_alive(&shared, &old, &*link)
+                        .await
+                        .then_some((link, is_dialed))
                 });
                 return;
             }
@@ -315,7 +317,7 @@ impl Peers {
                 old.link.close(Closed::Lost);
             }
         }
-        let connection = Arc::new(shared.connection(link, is_dialed));
+        let connection = Arc::new(shared.new_connection(link, is_dialed));
         let peer = connection.peer();
         let old = shared.connections().get(peer.id).cloned();
         let is_unwanted = match &old {
@@ -331,7 +333,7 @@ impl Peers {
             return connection.link.close(Closed::Lost);
         }
         tracing::debug!(peer = %peer.name, is_dialed, "connected");
-        self.met.note(peer);
+        self.met.insert(peer);
         // Insert before closing. If the old connection ended while it was still listed, it would
         // fail the peer's orders.
         shared.connections().insert(connection.clone());
@@ -343,7 +345,7 @@ impl Peers {
     }
 
     /// Takes note of who is up.
-    fn follow(&mut self, members: &[(Member, MemberState)]) {
+    fn on_members_changed(&mut self, members: &[(Member, MemberState)]) {
         let shared = self.shared.clone();
         let connected = shared.connected.borrow().clone();
         // Without a connection, a member with this node's address or a running name is a stale entry.
@@ -357,7 +359,7 @@ impl Peers {
         for gone in self.up.keys().filter(|id| !up.contains_key(id)) {
             shared.waiters.fail(*gone, PEER_GONE);
             if !shared.statuses.is_reached(*gone) {
-                shared.statuses.disconnected(*gone);
+                shared.statuses.on_disconnected(*gone);
             }
         }
         self.up = up;
@@ -375,7 +377,7 @@ impl Peers {
         }
         let shared = self.shared.clone();
         self.tasks.spawn(async move {
-            while let Err(error) = shared.serve().await {
+            while let Err(error) = shared.mark_bootstrapped().await {
                 tracing::warn!(%error, "cannot finish the initial sync; retrying in 5 s");
                 sleep(5 * PAUSE).await;
             }
@@ -383,7 +385,7 @@ impl Peers {
     }
 
     /// Applies the bootstrap rule and returns whether this node may start serving.
-    fn look(
+    fn poll_bootstrap(
         &mut self,
         rule: &mut Bootstrap,
         syncing: &BTreeSet<NodeId>,
@@ -400,13 +402,14 @@ impl Peers {
             // If this fails, the records that follow still show it after a restart.
             self.tasks.spawn(store.sessions().require_sync().map(drop));
         }
-        let absent = store.sessions().must_sync().then(|| self.absent());
+        let absent = store.sessions().must_sync().then(|| self.absent_members());
         let has_absent_member = absent.as_ref().is_some_and(|absent| !absent.is_empty())
             || candidates.iter().any(|it| !it.syncing && it.reach != Reach::Reached);
         self.shared.has_absent_member.store(has_absent_member, Ordering::Relaxed);
-        let advice = rule.look(self.shared.clock.instant(), &candidates, seeds, absent.as_ref());
+        let advice =
+            rule.evaluate(self.shared.clock.instant(), &candidates, seeds, absent.as_ref());
         advice.ask.into_iter().for_each(|id| self.shared.request_session(id));
-        if advice.say {
+        if advice.should_log {
             tracing::warn!("waiting for the initial sync: {}", advice.waits_for);
         }
         if *waits_for.borrow() != advice.waits_for {
@@ -446,7 +449,7 @@ impl Peers {
 
     /// Returns the names of the other members that this node cannot sync with. A name counts, not an
     /// id, because a member that lost its disk comes back with a new id.
-    fn absent(&self) -> BTreeSet<String> {
+    fn absent_members(&self) -> BTreeSet<String> {
         let members = self.shared.members.borrow();
         let mut names: BTreeSet<_> = members.iter().map(|(it, _)| it.name.clone()).collect();
         for present in self.up.values().chain([&self.shared.me]) {
@@ -508,7 +511,7 @@ impl Peers {
 }
 
 /// Takes `count` permits, or returns `None` if that would have to wait.
-pub(crate) fn reserve(budget: &Arc<Semaphore>, count: usize) -> Option<OwnedSemaphorePermit> {
+pub(crate) fn try_acquire(budget: &Arc<Semaphore>, count: usize) -> Option<OwnedSemaphorePermit> {
     budget.clone().try_acquire_many_owned(u32::try_from(count).ok()?).ok()
 }
 

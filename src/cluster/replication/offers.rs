@@ -16,7 +16,7 @@ use super::connection::PeerConnection;
 use super::push::{answer_push, leave_to_session, merge_pushed};
 use super::shared::Shared;
 use super::stream::{StreamError, receive, send};
-use super::values::{self, BATCH_BYTES, Requester, Sent, serve_fetch};
+use super::values::{self, BATCH_BYTES, Requester, SentValues, serve_fetch};
 use crate::lanes::Lane;
 use crate::peer::{Stream, StreamKind};
 use kvs_core::model::{Dot, Header, Key, Record, Timestamp};
@@ -31,7 +31,7 @@ use kvs_store::{MergeResult, StorageError, Store};
 const QUEUED_MAX: usize = 4096;
 
 /// A write that has yet to be offered.
-struct Queued {
+struct QueuedWrite {
     key: Key,
     size: u64,
     replaced: Option<Dot>,
@@ -42,17 +42,17 @@ struct Queued {
 /// The writes that wait in one lane, oldest first.
 #[derive(Default)]
 pub(super) struct OfferQueue {
-    writes: Mutex<VecDeque<Queued>>,
+    writes: Mutex<VecDeque<QueuedWrite>>,
     changed: Notify,
 }
 
 impl OfferQueue {
     /// Takes the writes for one offer. It includes all writes of its keys, so that a key that keeps
     /// changing does not fill the queue.
-    fn take(&self) -> (BTreeSet<Key>, VecDeque<Queued>) {
+    fn take_batch(&self) -> (BTreeSet<Key>, VecDeque<QueuedWrite>) {
         let mut writes = self.writes.lock();
         let (mut keys, mut bytes) = (BTreeSet::new(), 0);
-        for Queued { key, size, .. } in writes.iter() {
+        for QueuedWrite { key, size, .. } in writes.iter() {
             if bytes < BATCH_BYTES && keys.insert(key.clone()) {
                 bytes += wire::record_bytes(key.as_bytes().len(), *size);
             }
@@ -73,10 +73,10 @@ pub(super) fn enqueue(shared: &Shared, connection: &PeerConnection, entry: &Feed
     }
     let own_since = (entry.cause == Cause::Client).then(|| shared.clock.instant());
     if let Some(at) = own_since {
-        shared.statuses.change_lag(connection.peer().id, |lag, _| lag.sent(at.into_std()));
+        shared.statuses.change_lag(connection.peer().id, |lag, _| lag.on_sent(at.into_std()));
     }
     let replaced = own_since.and(entry.replaced);
-    writes.push_back(Queued { key: entry.key.clone(), size, replaced, own_since });
+    writes.push_back(QueuedWrite { key: entry.key.clone(), size, replaced, own_since });
     queue.changed.notify_one();
     true
 }
@@ -89,7 +89,7 @@ pub(super) async fn run_sender(
 ) -> Infallible {
     let queue = &connection.offers[lane];
     loop {
-        let (keys, writes) = queue.take();
+        let (keys, writes) = queue.take_batch();
         if writes.is_empty() {
             queue.changed.notified().await;
             continue;
@@ -99,7 +99,7 @@ pub(super) async fn run_sender(
         let own: Vec<_> = writes.iter().filter_map(|write| write.own_since).collect();
         shared.statuses.change_lag(connection.peer().id, |lag, _| {
             for at in &own {
-                lag.answered(at.into_std(), is_taken);
+                lag.on_ack(at.into_std(), is_taken);
             }
         });
         if let Err(error) = &answer {
@@ -118,7 +118,7 @@ async fn offer_writes(
     connection: &PeerConnection,
     lane: Lane,
     keys: BTreeSet<Key>,
-    writes: &VecDeque<Queued>,
+    writes: &VecDeque<QueuedWrite>,
 ) -> Result<Option<PushAnswer>, StreamError> {
     let count = keys.len();
     let headers = shared.store.blocking(|store| read_headers(store, keys)).await;
@@ -155,11 +155,11 @@ async fn send_offer(
     records.get_or_create(&[("direction", "sent")]).inc_by(headers.len() as u64);
     let stream = &mut connection.link.open(StreamKind::Offer).await?;
     send(stream, &OfferMessage::Offer { now: shared.clock.now(), headers, replaced }).await?;
-    let mut sent: Option<Sent> = None;
+    let mut sent: Option<SentValues> = None;
     loop {
         let message = wire::decode(&receive(stream).await?)?;
         if let Some(sent) = sent.take() {
-            sent.arrived(shared.clock.instant());
+            sent.on_delivered(shared.clock.instant());
         }
         match message {
             OfferMessage::Bulk(request) => {

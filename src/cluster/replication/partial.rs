@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use super::reserve;
+use super::try_acquire;
 
 /// The memory for values that are arriving or were cut off, and again for those being sent. Each
 /// reserves its full size.
@@ -37,7 +37,7 @@ struct PartialValue {
 
 impl PartialValue {
     /// The partial value that is worth least is evicted first.
-    fn worth(&self, now: Instant) -> usize {
+    fn eviction_score(&self, now: Instant) -> usize {
         if now - self.continued_at < STALE_AFTER { self.bytes.len() } else { 0 }
     }
 }
@@ -69,7 +69,7 @@ impl Default for TransferBuffers {
 
 impl TransferBuffers {
     /// Holds a value while it is sent. Returns `None` if other values have taken the memory.
-    pub(crate) fn hold(&self, hash: Hash, bytes: Bytes) -> Option<Arc<OutgoingValue>> {
+    pub(crate) fn hold_outgoing(&self, hash: Hash, bytes: Bytes) -> Option<Arc<OutgoingValue>> {
         let mut outgoing = self.outgoing.lock();
         outgoing.retain(|value| value.strong_count() > 0);
         if let Some(same) = outgoing.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {
@@ -77,7 +77,7 @@ impl TransferBuffers {
         }
         let is_large = bytes.len() > UNBUDGETED_BYTES_MAX;
         let permit =
-            if is_large { Some(reserve(&self.outgoing_budget, bytes.len())?) } else { None };
+            if is_large { Some(try_acquire(&self.outgoing_budget, bytes.len())?) } else { None };
         let value = Arc::new(OutgoingValue { hash, bytes, _permit: permit });
         outgoing.push(Arc::downgrade(&value));
         Some(value)
@@ -104,14 +104,15 @@ impl TransferBuffers {
             let value = PartialValue { continued_at: now, ..kept.remove(at) };
             return Some(IncomingValue { buffers: self, value });
         }
-        kept.sort_by_key(|it| Reverse(it.worth(now)));
+        kept.sort_by_key(|it| Reverse(it.eviction_score(now)));
         let mut permit = None;
         while size > UNBUDGETED_BYTES_MAX && permit.is_none() {
-            permit = reserve(&self.budget, size);
+            permit = try_acquire(&self.budget, size);
             if permit.is_none() {
                 // The most advanced one stays, even if the others are all in use.
                 let at = kept.iter().rposition(|it| it.permit.is_some());
-                let at = at.filter(|at| *at > 0 || kept.iter().all(|it| it.worth(now) == 0))?;
+                let at =
+                    at.filter(|at| *at > 0 || kept.iter().all(|it| it.eviction_score(now) == 0))?;
                 kept.remove(at);
             }
         }
@@ -162,7 +163,7 @@ impl Drop for IncomingValue<'_> {
         }
         kept.retain(|it| it.hash != hash);
         kept.push(PartialValue { hash, bytes, continued_at, permit });
-        kept.sort_by_key(|it| Reverse(it.worth(continued_at)));
+        kept.sort_by_key(|it| Reverse(it.eviction_score(continued_at)));
         kept.truncate(KEPT_MAX);
     }
 }
@@ -176,7 +177,7 @@ mod tests {
     fn a_value_that_is_sent_to_many_peers_counts_once() {
         let buffers = TransferBuffers::default();
         let value = Bytes::from(vec![0; BUDGET_BYTES / 2]);
-        let hold = |number: u8| buffers.hold([number; 32], value.clone());
+        let hold = |number: u8| buffers.hold_outgoing([number; 32], value.clone());
         let sending = [0, 0, 0, 1].map(|number| hold(number).unwrap());
         assert!(hold(2).is_none());
         drop(sending);

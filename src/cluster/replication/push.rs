@@ -66,7 +66,7 @@ struct Pusher<'a> {
     /// The earliest time for the next summary with a new fingerprint.
     paused_until: Instant,
     /// The version of the reports that the peer has been told about, and when the next may follow.
-    reports_told: Option<((u64, u64), Instant)>,
+    reports_sent: Option<((u64, u64), Instant)>,
 }
 
 impl<'a> Pusher<'a> {
@@ -84,10 +84,10 @@ impl<'a> Pusher<'a> {
             in_flight: VecDeque::new(),
             last_summary: shared.summary(),
             paused_until: shared.clock.instant(),
-            reports_told: None,
+            reports_sent: None,
         };
         connection.pacer().push_stream_opened();
-        shared.statuses.change_lag(id, Lag::cut);
+        shared.statuses.change_lag(id, Lag::on_stream_closed);
         // The session begins after the feed does, so no commit is missed by both.
         connection.request_session();
         send(&mut pusher.stream, &Push::Summary(pusher.last_summary)).await?;
@@ -105,7 +105,7 @@ impl<'a> Pusher<'a> {
             let first = tokio::select! {
                 biased;
                 frame = self.stream.receive() => {
-                    self.acknowledged(wire::decode(&frame?.ok_or(StreamError::Ended)?)?);
+                    self.on_ack(wire::decode(&frame?.ok_or(StreamError::Ended)?)?);
                     continue;
                 }
                 () = self.connection.heartbeat_due.notified() => {
@@ -126,20 +126,20 @@ impl<'a> Pusher<'a> {
                 first = self.feed.next(), if has_room => first,
             };
             let allowance = self.connection.pacer().push_allowance();
-            let records = self.collect(first, allowance).await;
+            let records = self.collect_frame(first, allowance).await;
             // The summary waits for a moment, so that it covers a whole burst of commits.
             summary_at = summary_at.min((clock.instant() + LAN_ROUND_TRIP).max(self.paused_until));
             self.send_records(records, allowance).await?;
         }
     }
 
-    fn acknowledged(&mut self, answer: PushAnswer) {
+    fn on_ack(&mut self, answer: PushAnswer) {
         // Answers carry no number, because the peer gives exactly one per frame, in order.
         let Some(frame) = self.in_flight.pop_front() else { return };
         let is_taken = answer == PushAnswer::Durable;
         self.shared
             .statuses
-            .change_lag(self.id, |lag, _| lag.answered(frame.sent_at.into_std(), is_taken));
+            .change_lag(self.id, |lag, _| lag.on_ack(frame.sent_at.into_std(), is_taken));
         if is_taken {
             self.shared.store.sessions().note_seen(self.id, &frame.writes);
         }
@@ -167,10 +167,10 @@ impl<'a> Pusher<'a> {
     async fn send_lost_writes(&mut self) -> Result<(), StreamError> {
         let (reports, now) = (self.shared.store.reports(), self.shared.clock.instant());
         let version = reports.version();
-        let is_due = self.reports_told.is_none_or(|(told, next)| told != version && now >= next);
+        let is_due = self.reports_sent.is_none_or(|(told, next)| told != version && now >= next);
         if is_due && self.connection.link.protocol() >= 10 {
             let Ok(count) = reports.count_capped().await else { return Ok(()) };
-            self.reports_told = Some((version, now + PAUSE));
+            self.reports_sent = Some((version, now + PAUSE));
             send(&mut self.stream, &Push::LostWrites(count)).await?;
         }
         Ok(())
@@ -200,7 +200,7 @@ impl<'a> Pusher<'a> {
         self.in_flight.push_back(InFlight { writes, bytes, sent_at });
         self.connection.pacer().push_sent(bytes);
         metrics.push_records.get_or_create(&[("direction", "sent")]).inc_by(records.len() as u64);
-        self.shared.statuses.change_lag(self.id, |lag, _| lag.sent(sent_at.into_std()));
+        self.shared.statuses.change_lag(self.id, |lag, _| lag.on_sent(sent_at.into_std()));
         send(&mut self.stream, &Push::Records { now: clock.now(), records }).await?;
         if gathers {
             sleep(GATHER_FOR).await;
@@ -209,22 +209,22 @@ impl<'a> Pusher<'a> {
     }
 
     /// Collects up to one frame of client writes, starting at `first`.
-    async fn collect(
+    async fn collect_frame(
         &mut self,
         first: Result<Arc<FeedEntry>, Missed>,
         allowance: PushAllowance,
     ) -> Vec<Pushed> {
-        let Ok(first) = first.inspect_err(|missed| self.missed(missed.entries)) else {
+        let Ok(first) = first.inspect_err(|missed| self.on_missed(missed.entries)) else {
             return Vec::new();
         };
         let mut records = Vec::new();
-        for entry in self.choose(first, allowance) {
-            match load(self.shared, &entry).await {
+        for entry in self.take_entries(first, allowance) {
+            match load_pushed(self.shared, &entry).await {
                 Ok(record) => records.extend(record),
                 Err(StorageError::Unconfirmed) => leave_to_session(self.shared, self.connection),
                 Err(error) => {
                     tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
-                    self.missed(1);
+                    self.on_missed(1);
                 }
             }
         }
@@ -232,7 +232,11 @@ impl<'a> Pusher<'a> {
     }
 
     /// Takes the writes for one frame from the feed.
-    fn choose(&mut self, first: Arc<FeedEntry>, allowance: PushAllowance) -> Vec<Arc<FeedEntry>> {
+    fn take_entries(
+        &mut self,
+        first: Arc<FeedEntry>,
+        allowance: PushAllowance,
+    ) -> Vec<Arc<FeedEntry>> {
         let mut chosen = Vec::new();
         let mut bytes = 0;
         // The first write has waited longest, so it decides for the whole frame.
@@ -244,7 +248,7 @@ impl<'a> Pusher<'a> {
         let mut next = Some(first);
         while let Some(entry) = next {
             if can_offer && is_large(self.shared, &entry) {
-                self.offer(&entry);
+                self.queue_offer(&entry);
             } else if entry.cause == Cause::Client {
                 // Other changes reach the peer from their origin or through a session.
                 let written_at = entry.header.version.timestamp;
@@ -253,7 +257,7 @@ impl<'a> Pusher<'a> {
                 let size = pushed_bytes(self.shared, &entry);
                 if age > allowance.age_max {
                     if offers_late_writes {
-                        self.offer(&entry);
+                        self.queue_offer(&entry);
                     } else {
                         late += 1;
                     }
@@ -267,18 +271,18 @@ impl<'a> Pusher<'a> {
         }
         chosen.extend(latest.into_iter().map(|(entry, _)| entry));
         if late > chosen.len() {
-            self.missed((late - chosen.len()) as u64);
+            self.on_missed((late - chosen.len()) as u64);
         }
         chosen
     }
 
     /// Queues an offer of this node's write. Also relays a value that has come from another member,
     /// which spares the writer's link a second copy.
-    fn offer(&self, entry: &FeedEntry) {
+    fn queue_offer(&self, entry: &FeedEntry) {
         let Self { shared, connection, id, .. } = *self;
         if entry.cause == Cause::Client {
             if !offers::enqueue(shared, connection, entry) {
-                self.missed(1);
+                self.on_missed(1);
             }
         } else if entry.cause == Cause::Peer
             && !shared.is_syncing()
@@ -288,7 +292,7 @@ impl<'a> Pusher<'a> {
         }
     }
 
-    fn missed(&self, writes: u64) {
+    fn on_missed(&self, writes: u64) {
         self.shared.metrics.push_dropped.inc_by(writes);
         let peer = &self.connection.peer().name;
         // This is routine on a slow link.
@@ -299,7 +303,7 @@ impl<'a> Pusher<'a> {
 
 /// Notes that the peer has not got some of this node's writes.
 pub(super) fn leave_to_session(shared: &Shared, connection: &PeerConnection) {
-    shared.statuses.change_lag(connection.peer().id, Lag::missed);
+    shared.statuses.change_lag(connection.peer().id, Lag::on_missed);
     connection.request_session();
 }
 
@@ -317,7 +321,7 @@ fn pushed_bytes(shared: &Shared, entry: &FeedEntry) -> usize {
 
 /// Returns what to push for a feed entry. If the value has to be read from the store, the result may
 /// be newer than the entry.
-async fn load(shared: &Shared, entry: &FeedEntry) -> Result<Option<Pushed>, StorageError> {
+async fn load_pushed(shared: &Shared, entry: &FeedEntry) -> Result<Option<Pushed>, StorageError> {
     let FeedEntry { key, header, replaced, .. } = entry;
     let size_max = shared.limits.header_only_bytes_min;
     let is_at_hand = entry.body.is_some() && !is_large(shared, entry);
@@ -357,7 +361,7 @@ pub(super) async fn merge_pushes(
                 send(stream, &answer_push(shared, connection, count, merged)?).await?;
             }
             Push::Summary(summary) => {
-                shared.statuses.note_summary(from.id, summary);
+                shared.statuses.on_summary(from.id, summary);
                 if !has_summary {
                     has_summary = true;
                     connection.pacer().first_summary_arrived();
@@ -370,7 +374,7 @@ pub(super) async fn merge_pushes(
                 }
             }
             Push::Heartbeat => {}
-            Push::LostWrites(count) => shared.statuses.note_lost_writes(from.id, count),
+            Push::LostWrites(count) => shared.statuses.set_lost_writes(from.id, count),
         }
     }
     Ok(())
@@ -406,7 +410,7 @@ pub(super) async fn merge_pushed(
         return Err(StreamError::Clocks);
     }
     let whole = records.iter().map(|(_, record)| &record.header);
-    shared.check_time(whole.chain(headers.iter().map(|(_, header)| header)))?;
+    shared.check_timestamps(whole.chain(headers.iter().map(|(_, header)| header)))?;
     Ok(shared.store.sessions().apply_pushed(records, headers, replaced).await?)
 }
 

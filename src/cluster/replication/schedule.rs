@@ -25,7 +25,7 @@ pub(super) async fn run_anti_entropy(
     let mut rng = shared.clock.rng();
     loop {
         match next_session(&shared, &connection) {
-            NextSession::Now => initiate(&shared, &connection, &mut rng).await,
+            NextSession::Now => initiate_session(&shared, &connection, &mut rng).await,
             NextSession::At(at) => {
                 let _ = timeout_at(at, connection.schedule_changed.notified()).await;
             }
@@ -39,7 +39,7 @@ fn next_session(shared: &Shared, connection: &PeerConnection) -> NextSession {
     connection.pacer().next_session(shared.clock.instant(), waiters)
 }
 
-async fn initiate(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng) {
+async fn initiate_session(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng) {
     // This is set while waiting for the lock too. Otherwise each side could hold its own lock and
     // wait for the other's.
     connection.is_initiating.store(true, Ordering::Relaxed);
@@ -50,7 +50,7 @@ async fn initiate(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng
         let waiters = shared.waiters.count(connection.peer().id);
         let (result, end) = pull(shared, connection).await;
         connection.pacer().attempt_ended(shared.clock.instant(), end, waiters, rng);
-        note_failure(shared, connection, end, &result);
+        report_failure(shared, connection, end, &result);
         if end != SessionEnd::Busy {
             shared.waiters.answer(waiters, &result);
         }
@@ -59,7 +59,7 @@ async fn initiate(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng
 }
 
 /// Shows why a session did not succeed, in the peer's status and in the log.
-fn note_failure(
+fn report_failure(
     shared: &Shared,
     connection: &PeerConnection,
     end: SessionEnd,
@@ -74,6 +74,6 @@ fn note_failure(
     let why = result.error.as_deref().unwrap_or_default();
     shared.statuses.set_error(result.id, why);
     if end != SessionEnd::Failed || connection.pacer().keeps_failing() {
-        shared.statuses.cannot_sync(connection.peer(), why, reason);
+        shared.statuses.on_sync_failed(connection.peer(), why, reason);
     }
 }

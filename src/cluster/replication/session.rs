@@ -12,11 +12,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::connection::PeerConnection;
 use super::pacer::{SessionEnd, SessionStart};
-use super::reserve;
 use super::shared::Shared;
 use super::stream::{StreamError, check_response, merge_error, receive, send};
 use super::timing::SHORT_PAUSE;
 use super::transfer::Transfer;
+use super::try_acquire;
 use crate::lanes::{LANES_PROTOCOL, Lane};
 use crate::peer::{PeerError, Stream, StreamKind};
 use kvs_core::model::member::{StoreSummary, SyncResult};
@@ -38,11 +38,11 @@ pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncR
     let mut result = attempt.run(&mut stream).await;
     if let (Err(StreamError::Peer(PeerError::Unreachable(_))), Some(stream)) =
         (&result, &mut stream)
-        && let Some(reason) = last_word(stream).await
+        && let Some(reason) = read_close_reason(stream).await
     {
         result = Err(reason);
     }
-    let end = end_of(&result);
+    let end = session_end(&result);
     count_session(shared, "pull", end);
     let tally = attempt.initiator.tally();
     shared.metrics.sync_rounds.inc_by(tally.rounds);
@@ -70,12 +70,12 @@ pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncR
 }
 
 /// Returns the reason that a responder gave before it stopped reading, if it gave one.
-async fn last_word(stream: &mut Stream) -> Option<StreamError> {
+async fn read_close_reason(stream: &mut Stream) -> Option<StreamError> {
     let frame = stream.receive_within(SHORT_PAUSE).await.ok()??;
     check_response(wire::decode(&frame).ok()?).err()
 }
 
-fn end_of(result: &Result<(), StreamError>) -> SessionEnd {
+fn session_end(result: &Result<(), StreamError>) -> SessionEnd {
     match result {
         Ok(()) => SessionEnd::Done,
         Err(StreamError::Session(SessionError::Busy)) => SessionEnd::Busy,
@@ -102,25 +102,25 @@ fn count_records(shared: &Shared, direction: &'static str, records: u64) {
 
 /// Fails if the peer is refused, or a session with it would have to wait anyway. Finding that out
 /// now spares a slow link the exchange of contexts.
-fn admit(shared: &Shared, connection: &PeerConnection) -> Result<(), StreamError> {
+fn check_may_start(shared: &Shared, connection: &PeerConnection) -> Result<(), StreamError> {
     let id = connection.peer().id;
     let must_wait = shared.connections().must_wait(id, shared.clock.instant());
     if must_wait && !shared.statuses.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
 }
 
 /// Records a complete session, given the peer's first and last summaries.
-async fn complete(
+async fn record_completion(
     shared: &Shared,
     connection: &PeerConnection,
     start: SessionStart,
     first: StoreSummary,
     last: StoreSummary,
 ) -> Result<(), StreamError> {
-    shared.statuses.finished(connection.peer().id, last, start.at.into_std());
+    shared.statuses.on_session_complete(connection.peer().id, last, start.at.into_std());
     // Only a peer that was serving from the start ends the initial sync. Any other may have
     // received records in ranges that had been compared already.
     if !first.syncing {
-        shared.serve().await?;
+        shared.mark_bootstrapped().await?;
     }
     connection.pacer().session_completed(start);
     Ok(())
@@ -141,7 +141,7 @@ impl Pull<'_> {
     async fn run(&mut self, slot: &mut Option<Stream>) -> Result<(), StreamError> {
         let Self { shared, connection, .. } = *self;
         let id = connection.peer().id;
-        admit(shared, connection)?;
+        check_may_start(shared, connection)?;
         let stream = slot.insert(connection.link.open(StreamKind::Session).await?);
         let start = connection.pacer().session_start(shared.clock.instant());
         let Response::Opened(clock) = call(stream, &Request::Open(shared.clock.now())).await?
@@ -149,24 +149,32 @@ impl Pull<'_> {
             return Err(StreamError::unexpected());
         };
         let arrived = shared.clock.instant();
-        shared.compared_clocks(id, clock, arrived - start.at);
+        shared.record_clock_sample(id, clock, arrived - start.at);
         // We could store little of what we received. Sessions that peers start still fetch our
         // records and deliver their deletes, which is why we need the peer's clock regardless.
         if let Some(why) = shared.store.disk().merge_pause_reason() {
             return Err(StreamError::Paused(why));
         }
         if !shared.await_clocks(clock).await {
-            return Err(shared.refuse_clocks());
+            return Err(shared.clock_error());
         }
         // The peer's clock has moved on during that wait, which must not count as skew.
-        let (own, own_sums) = open(shared, clock.plus(shared.clock.instant() - arrived)).await?;
+        let (own, own_sums) =
+            snapshot_context(shared, clock.plus(shared.clock.instant() - arrived)).await?;
         let Response::Sums(high_water, sums) =
             call(stream, &Request::Sums(own.high_water, own_sums.clone())).await?
         else {
             return Err(StreamError::unexpected());
         };
-        let opened =
-            exchange(shared, id, (own, own_sums), (high_water, sums), stream, Side::Dialer).await?;
+        let opened = exchange_contexts(
+            shared,
+            id,
+            (own, own_sums),
+            (high_water, sums),
+            stream,
+            Side::Dialer,
+        )
+        .await?;
         shared.metrics.sync_context_bytes.inc_by(stream.bytes_sent() + stream.bytes_received());
         let mut transfer = Transfer::new(shared, connection, stream, opened);
         self.initiator = Initiator::new(shared.limits, transfer.exchange.theirs());
@@ -175,7 +183,7 @@ impl Pull<'_> {
         let last = self.compare(&mut transfer).await?;
         transfer.finish().await?;
         let first = self.initiator.peer().ok_or_else(StreamError::unexpected)?;
-        complete(shared, connection, start, first, last).await
+        record_completion(shared, connection, start, first, last).await
     }
 
     /// Compares records and exchanges those that differ. Returns the peer's last summary.
@@ -186,7 +194,7 @@ impl Pull<'_> {
             let summary = shared.summary();
             self.initiator.set_records_bytes_max(transfer.limits().records_bytes_max);
             let step = self
-                .on_store(move |initiator, store| initiator.poll(&store.sessions(), summary))
+                .run_blocking(move |initiator, store| initiator.poll(&store.sessions(), summary))
                 .await;
             transfer.exchange.check()?;
             match step {
@@ -208,7 +216,7 @@ impl Pull<'_> {
                     if let Some(summary) = self.initiator.peer()
                         && is_first
                     {
-                        shared.statuses.note_summary(self.connection.peer().id, summary);
+                        shared.statuses.on_summary(self.connection.peer().id, summary);
                     }
                 }
                 Ok(Step::Done(summary)) => return Ok(summary),
@@ -250,7 +258,7 @@ impl Pull<'_> {
         if let Some(request) = ahead {
             transfer.send(request).await?;
         }
-        let applied = transfer.merge_and_note_lacking(records, headers).await?;
+        let applied = transfer.merge_and_track_lacking(records, headers).await?;
         if has_asked {
             self.handle_response(transfer).await?;
         }
@@ -262,11 +270,13 @@ impl Pull<'_> {
 
     async fn handle_response(&mut self, transfer: &mut Outgoing<'_>) -> Result<(), StreamError> {
         let response = check_response(transfer.receive().await?.0)?;
-        Ok(self.on_store(|initiator, store| initiator.handle(&store.sessions(), response)).await?)
+        Ok(self
+            .run_blocking(|initiator, store| initiator.handle(&store.sessions(), response))
+            .await?)
     }
 
     /// Runs `work` on a blocking thread, lending it the initiator.
-    async fn on_store<T: Send + 'static>(
+    async fn run_blocking<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&mut Initiator, &Store) -> T + Send + 'static,
     ) -> T {
@@ -291,14 +301,14 @@ pub(super) async fn respond(
     let result = serve(shared, connection, stream).await;
     let end = match result {
         Err(StreamError::Ended) => SessionEnd::Busy,
-        _ => end_of(&result),
+        _ => session_end(&result),
     };
     count_session(shared, "serve", end);
     result
 }
 
 /// Whether this node turns the peer's session away in favour of its own.
-fn goes_first(shared: &Shared, connection: &PeerConnection) -> bool {
+fn wins_tie_break(shared: &Shared, connection: &PeerConnection) -> bool {
     let id = connection.peer().id;
     if shared.me.id < id {
         // If both sides have started a session, that of the lesser id goes on.
@@ -319,19 +329,19 @@ async fn serve(
         return Err(StreamError::unexpected());
     };
     let arrived = shared.clock.instant();
-    shared.compared_clocks(id, clock, connection.round_trip());
-    if goes_first(shared, connection) {
+    shared.record_clock_sample(id, clock, connection.round_trip());
+    if wins_tie_break(shared, connection) {
         return Err(StreamError::busy());
     }
     // This cannot deadlock: if this node holds the lock for its own session, the peer has the
     // lesser id and turns that session away.
     let _running = connection.session.lock().await;
-    admit(shared, connection)?;
+    check_may_start(shared, connection)?;
     let start = connection.pacer().session_start(shared.clock.instant());
     // A node that doubts its clock confirms nobody's. So the responder withholds its time, and the
     // initiator's only counts once that has gone on to the next request.
     if shared.store.clocks().error().is_some() {
-        return Err(shared.refuse_clocks());
+        return Err(shared.clock_error());
     }
     send(stream, &Response::Opened(shared.clock.now())).await?;
     let peer_clock = || clock.plus(shared.clock.instant() - arrived);
@@ -340,20 +350,21 @@ async fn serve(
     // reason.
     let asked = receive(stream).await;
     if !may_agree {
-        return Err(shared.refuse_clocks());
+        return Err(shared.clock_error());
     }
     let Request::Sums(high_water, sums) = wire::decode(&asked?)? else {
         return Err(StreamError::unexpected());
     };
-    let (own, own_sums) = open(shared, peer_clock()).await?;
+    let (own, own_sums) = snapshot_context(shared, peer_clock()).await?;
     send(stream, &Response::Sums(own.high_water, own_sums.clone())).await?;
     let opened =
-        exchange(shared, id, (own, own_sums), (high_water, sums), stream, Side::Acceptor).await?;
+        exchange_contexts(shared, id, (own, own_sums), (high_water, sums), stream, Side::Acceptor)
+            .await?;
     let mut transfer = Transfer::new(shared, connection, stream, opened);
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
     transfer.fetch_up_to(Lane::Large).await?;
     transfer.finish().await?;
-    complete(shared, connection, start, first, last).await?;
+    record_completion(shared, connection, start, first, last).await?;
     // This goes last, because the initiator takes it as proof that this node has all its writes.
     transfer.send(Response::Ended(shared.summary())).await
 }
@@ -370,7 +381,7 @@ async fn answer_requests(
         let (request, frame) = transfer.receive().await?;
         match request {
             Request::Begin { summary, .. } => {
-                shared.statuses.note_summary(connection.peer().id, summary);
+                shared.statuses.on_summary(connection.peer().id, summary);
                 first = Some(summary);
             }
             Request::Yield => {
@@ -393,8 +404,10 @@ async fn answer_requests(
         transfer.exchange.check()?;
         let response = match step {
             Step::Send(response) => response,
-            Step::Apply(records) => accept(shared, transfer, records, Vec::new()).await?,
-            Step::ApplyHeaders(headers) => accept(shared, transfer, Vec::new(), headers).await?,
+            Step::Apply(records) => merge_received(shared, transfer, records, Vec::new()).await?,
+            Step::ApplyHeaders(headers) => {
+                merge_received(shared, transfer, Vec::new(), headers).await?
+            }
             Step::Done(last) => return Ok((first.ok_or_else(StreamError::unexpected)?, last)),
         };
         if matches!(response, Response::Paused(_)) {
@@ -406,14 +419,14 @@ async fn answer_requests(
 }
 
 /// Merges the records or headers that the initiator sent, and returns the response.
-async fn accept(
+async fn merge_received(
     shared: &Shared,
     transfer: &mut Incoming<'_>,
     records: Vec<(Key, Record)>,
     headers: Vec<HeaderOnly>,
 ) -> Result<Response, StreamError> {
     let count = (records.len() + headers.len()) as u64;
-    match transfer.merge_and_note_lacking(records, headers).await {
+    match transfer.merge_and_track_lacking(records, headers).await {
         Err(StreamError::Paused(why)) => {
             shared.metrics.merges_paused.inc_by(count);
             return Ok(Response::Paused(why.to_string()));
@@ -426,10 +439,13 @@ async fn accept(
 }
 
 /// Checks the peer's `clock` and takes a snapshot of the local context.
-async fn open(shared: &Shared, clock: Timestamp) -> Result<(ContextSnapshot, Sums), StreamError> {
+async fn snapshot_context(
+    shared: &Shared,
+    clock: Timestamp,
+) -> Result<(ContextSnapshot, Sums), StreamError> {
     let opened = shared.store.sessions().open(clock).await;
     let Some(own) = opened.map_err(|error| merge_error(&shared.store, error.into()))? else {
-        return Err(shared.refuse_clocks());
+        return Err(shared.clock_error());
     };
     let sums = own.context.sums();
     Ok((own, sums))
@@ -437,7 +453,7 @@ async fn open(shared: &Shared, clock: Timestamp) -> Result<(ContextSnapshot, Sum
 
 /// Reconstructs the peer's context and starts the exchange. Keep the returned permits until it
 /// ends.
-async fn exchange(
+async fn exchange_contexts(
     shared: &Shared,
     peer: NodeId,
     (own, own_sums): (ContextSnapshot, Sums),
@@ -456,8 +472,8 @@ async fn exchange(
         // Both sides see both lengths, so they stop after the same round.
         while longest >= RUNS_MAX {
             let chunk = chunks.next().unwrap_or_default();
-            let received = swap_runs(stream, side, chunk.to_vec()).await?;
-            permits.push(reserve(&shared.runs, received.len()).ok_or(StreamError::OverBudget)?);
+            let received = exchange_runs(stream, side, chunk.to_vec()).await?;
+            permits.push(try_acquire(&shared.runs, received.len()).ok_or(StreamError::OverBudget)?);
             longest = chunk.len().max(received.len());
             context.extend(received);
         }
@@ -468,7 +484,7 @@ async fn exchange(
 
 /// Trades one batch of context runs with the peer. The responder sends first, right after its sums,
 /// so that this costs no round trip.
-async fn swap_runs(
+async fn exchange_runs(
     stream: &mut Stream,
     side: Side,
     runs: Vec<Run>,

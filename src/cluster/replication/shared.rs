@@ -92,7 +92,7 @@ impl Shared {
     }
 
     /// Permanently marks the initial sync as complete.
-    pub(super) async fn serve(&self) -> Result<(), WriteError> {
+    pub(super) async fn mark_bootstrapped(&self) -> Result<(), WriteError> {
         self.store.sessions().mark_bootstrapped().await?;
         self.metrics.syncing.set(0);
         if self.syncing.send_if_modified(std::mem::take) {
@@ -108,7 +108,7 @@ impl Shared {
     }
 
     /// Creates the state for a new link.
-    pub(super) fn connection(&self, link: Arc<dyn Link>, is_dialed: bool) -> PeerConnection {
+    pub(super) fn new_connection(&self, link: Arc<dyn Link>, is_dialed: bool) -> PeerConnection {
         let initial = InitialState {
             is_dialed,
             is_syncing: self.is_syncing(),
@@ -141,7 +141,7 @@ impl Shared {
     }
 
     /// Applies [`Self::check_timestamp`] to records.
-    pub(super) fn check_time<'a>(
+    pub(super) fn check_timestamps<'a>(
         &self,
         headers: impl Iterator<Item = &'a Header>,
     ) -> Result<(), StreamError> {
@@ -158,7 +158,7 @@ impl Shared {
     }
 
     /// Returns the error for a session that a clock has stopped.
-    pub(super) fn refuse_clocks(&self) -> StreamError {
+    pub(super) fn clock_error(&self) -> StreamError {
         // If several clocks were corrected at once, only old readings outnumber this one.
         if self.store.clocks().error().is_some() {
             self.recheck_clocks();
@@ -176,7 +176,7 @@ impl Shared {
     }
 
     /// Records that a peer's clock read `theirs` half a `round_trip` ago.
-    pub(super) fn compared_clocks(&self, id: NodeId, theirs: Timestamp, round_trip: Duration) {
+    pub(super) fn record_clock_sample(&self, id: NodeId, theirs: Timestamp, round_trip: Duration) {
         let Some(theirs) = self.store.clocks().measure(id, theirs, round_trip) else { return };
         let millis = |t: Timestamp| i64::try_from(t.micros() / 1000).unwrap_or(i64::MAX);
         let skew_ms = millis(theirs) - millis(self.clock.now());

@@ -60,7 +60,7 @@ impl Statuses {
     }
 
     /// Shows in the peers' status who is connected.
-    pub(super) fn show_connected(&self, connected: &Connected) {
+    pub(super) fn set_connected(&self, connected: &Connected) {
         // The ids are copied because `change` would deadlock while the map is borrowed.
         let mut ids: BTreeSet<_> = self.peers.borrow().keys().copied().collect();
         ids.extend(connected.keys());
@@ -68,14 +68,14 @@ impl Statuses {
             match (self.is_reached(id), connected.contains_key(&id)) {
                 // A connection alone doesn't clear an error. That takes a session.
                 (false, true) => self.change(id, |status| status.reach = Reach::Reached),
-                (true, false) => self.disconnected(id),
+                (true, false) => self.on_disconnected(id),
                 _ => {}
             }
         }
     }
 
     /// Forgets what was only true of the last connection to a peer, or of the attempts to make one.
-    pub(super) fn disconnected(&self, id: NodeId) {
+    pub(super) fn on_disconnected(&self, id: NodeId) {
         self.store.clocks().forget(id);
         self.change(id, |status| {
             status.reach = Reach::Untried;
@@ -87,7 +87,7 @@ impl Statuses {
     }
 
     /// Records why a member cannot be dialed, unless it is connected anyway.
-    pub(super) fn unreached(&self, member: &Member, why: &str, reason: &'static str) {
+    pub(super) fn on_dial_failed(&self, member: &Member, why: &str, reason: &'static str) {
         if !self.is_reached(member.id) {
             self.change(member.id, |status| status.reach = Reach::Unreached);
             self.set_error(member.id, why);
@@ -96,7 +96,7 @@ impl Statuses {
     }
 
     /// Records that sessions with a connected member fail for a lasting reason.
-    pub(super) fn cannot_sync(&self, member: &Member, why: &str, reason: &'static str) {
+    pub(super) fn on_sync_failed(&self, member: &Member, why: &str, reason: &'static str) {
         self.change(member.id, |status| status.cannot_sync = true);
         self.outages().begin(member, why, reason, self.clock.instant());
     }
@@ -106,12 +106,12 @@ impl Statuses {
         self.change(id, |status| status.error = Some(error.to_owned()));
     }
 
-    pub(super) fn note_lost_writes(&self, id: NodeId, count: u32) {
+    pub(super) fn set_lost_writes(&self, id: NodeId, count: u32) {
         self.change(id, |status| status.lost_writes = Some(count));
     }
 
     /// Records that a peer was heard, so that its latest summary is still current.
-    pub(super) fn heard(&self, id: NodeId) {
+    pub(super) fn on_heard(&self, id: NodeId) {
         self.peers.send_if_modified(|peers| {
             if let Some(held) = peers.get_mut(&id).and_then(|status| status.summary.as_mut()) {
                 held.at = self.clock.now();
@@ -121,14 +121,14 @@ impl Statuses {
     }
 
     /// Records a summary that has just arrived.
-    pub(super) fn note_summary(&self, id: NodeId, summary: StoreSummary) {
+    pub(super) fn on_summary(&self, id: NodeId, summary: StoreSummary) {
         self.change(id, |status| replace_older(&mut status.summary, summary, &self.clock));
     }
 
     /// Records a complete session. Each side has now seen everything the other had at `began`, except
     /// for strong writes whose dots have to wait for another session.
-    pub(super) fn finished(&self, id: NodeId, summary: StoreSummary, began: Instant) {
-        self.change_lag(id, |lag, _| lag.session(began));
+    pub(super) fn on_session_complete(&self, id: NodeId, summary: StoreSummary, began: Instant) {
+        self.change_lag(id, |lag, _| lag.on_session_complete(began));
         self.outages().end(id, self.clock.instant());
         self.change(id, |status| {
             status.error = None;
@@ -145,11 +145,11 @@ impl Statuses {
     pub(super) fn change_lag(&self, id: NodeId, change: impl FnOnce(&mut Lag, Instant)) {
         let mut lags = self.lags.lock();
         if lags.len() >= PEERS_MAX && !lags.contains_key(&id) {
-            lags.retain(|_, lag| lag.since().is_some());
+            lags.retain(|_, lag| lag.oldest_unconfirmed().is_some());
         }
         let lag = lags.entry(id).or_default();
         change(lag, self.clock.instant().into_std());
-        let since = lag.since();
+        let since = lag.oldest_unconfirmed();
         self.peers.send_if_modified(|peers| {
             peers.entry(id).or_default().unconfirmed_since = since;
             false

@@ -21,14 +21,17 @@ use kvs_core::proto::wire;
 /// Sends the system set to the peer until the task is aborted.
 pub(super) async fn run_sender(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> Infallible {
     loop {
-        let Err(error) = tell(&shared, &connection).await;
+        let Err(error) = send_updates(&shared, &connection).await;
         let peer = &connection.peer().name;
         tracing::debug!(%peer, %error, "cannot send the system set; trying again");
         tokio::time::sleep(LONG_PAUSE).await;
     }
 }
 
-async fn tell(shared: &Shared, connection: &PeerConnection) -> Result<Infallible, StreamError> {
+async fn send_updates(
+    shared: &Shared,
+    connection: &PeerConnection,
+) -> Result<Infallible, StreamError> {
     let mut changes = shared.store.system_set().watch();
     let mut stream = connection.link.open(StreamKind::System).await?;
     let mut sent = Arc::<SystemSet>::default();
@@ -49,7 +52,7 @@ async fn tell(shared: &Shared, connection: &PeerConnection) -> Result<Infallible
 }
 
 /// Serves a system stream opened by a peer.
-pub(super) async fn learn(
+pub(super) async fn merge_updates(
     shared: &Shared,
     from: &Member,
     stream: &mut Stream,

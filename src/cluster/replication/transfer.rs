@@ -17,7 +17,7 @@ use super::connection::PeerConnection;
 use super::shared::Shared;
 use super::stream::{StreamError, check_response, check_values, merge_error, receive, send};
 use super::timing::SLOW;
-use super::values::{self, Requester, Sent};
+use super::values::{self, Requester, SentValues};
 use crate::lanes::Lane;
 use crate::peer::Stream;
 use kvs_core::model::{Header, Key, Record};
@@ -119,11 +119,11 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     pub(super) async fn receive(&mut self) -> Result<(In, Bytes), StreamError> {
         let mut parts: Vec<PartRecord> = Vec::new();
         let mut bytes = 0;
-        let mut sent: Option<Sent> = None;
+        let mut sent: Option<SentValues> = None;
         loop {
             let frame = self.next_frame().await?;
             if let Some(sent) = sent.take() {
-                sent.arrived(self.shared.clock.instant());
+                sent.on_delivered(self.shared.clock.instant());
             }
             match wire::decode::<In>(&frame)?.into_bulk() {
                 Err(mut message) => {
@@ -141,7 +141,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
                         return Err(StreamError::unexpected());
                     }
                     for (_, record) in &records {
-                        self.arrived(record.clone());
+                        self.buffer_record(record.clone());
                     }
                     parts.extend(records);
                 }
@@ -175,7 +175,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     }
 
     /// Holds a record for a while, so that one commit covers many and a cut loses few.
-    fn arrived(&mut self, record: WireRecord) {
+    fn buffer_record(&mut self, record: WireRecord) {
         self.unmerged.push(record);
         // While merging is paused, only the complete message can say what to do.
         if self.merge_at.is_none() && self.shared.store.disk().merge_pause_reason().is_none() {
@@ -197,7 +197,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     }
 
     /// Merges the peer's records and headers, and remembers which values are lacking.
-    pub(super) async fn merge_and_note_lacking(
+    pub(super) async fn merge_and_track_lacking(
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
@@ -259,7 +259,8 @@ impl<Out: SessionMessage, In: Inbound> Requester for Transfer<'_, Out, In> {
         headers: Vec<HeaderOnly>,
     ) -> Result<MergeResult, StreamError> {
         let whole = records.iter().map(|(_, record)| &record.header);
-        self.shared.check_time(whole.chain(headers.iter().filter_map(|(_, it)| it.as_ref())))?;
+        self.shared
+            .check_timestamps(whole.chain(headers.iter().filter_map(|(_, it)| it.as_ref())))?;
         let applied = self.exchange.apply(records, headers).await;
         let applied = applied.map_err(|error| merge_error(&self.shared.store, error))?;
         self.summary_changed |= applied.replaced > 0;

@@ -51,15 +51,15 @@ struct TransitGuard {
 }
 
 /// Values that were sent, but may still be in a buffer.
-pub(super) struct Sent {
+pub(super) struct SentValues {
     guards: Vec<TransitGuard>,
     began: Instant,
 }
 
-impl Sent {
+impl SentValues {
     /// The peer's next message shows that the values have arrived. It gets as long again to relay
     /// them, or the others would get their copies from this node just before it offers them.
-    pub(super) fn arrived(self, now: Instant) {
+    pub(super) fn on_delivered(self, now: Instant) {
         let Some(TransitGuard { in_transit, .. }) = self.guards.first() else { return };
         let mut relayed_until = in_transit.relayed_until.lock();
         relayed_until.retain(|_, until| now < *until);
@@ -123,7 +123,7 @@ pub(super) async fn fetch(
     mut named: Vec<(Key, Header)>,
 ) -> Result<(), StreamError> {
     named.sort_by_cached_key(|(_, header)| {
-        let is_begun = shared.buffers.offset(&value_of(header).0) > 0;
+        let is_begun = shared.buffers.offset(&hash_and_size(header).0) > 0;
         (Lane::of(header.content.size()), !is_begun)
     });
     let mut progress_at = shared.clock.instant();
@@ -133,7 +133,7 @@ pub(super) async fn fetch(
     let mut fetch = Fetch { shared, connection, requester, waiting, received, arrived: None };
     while !fetch.waiting.is_empty() {
         let before = fetch.waiting.len();
-        is_patient &= shared.clock.instant() - progress_at < fetch.patience();
+        is_patient &= shared.clock.instant() - progress_at < fetch.busy_timeout();
         fetch.run_batch(is_patient).await?;
         if fetch.waiting.len() < before {
             progress_at = shared.clock.instant();
@@ -153,18 +153,18 @@ struct Fetch<'a, R> {
     waiting: VecDeque<(Key, Header)>,
     /// When the values of the current batch began to arrive, and the number of chunks since.
     received: (Instant, u32),
-    arrived: Option<Arrived>,
+    arrived: Option<ArrivedValues>,
 }
 
 /// A record of the current batch.
-struct Asked {
+struct AskedValue {
     key: Key,
     header: Header,
     guard: TransitGuard,
 }
 
 /// Values that are held for a moment, so that one commit covers many and a cut loses few.
-struct Arrived {
+struct ArrivedValues {
     records: Vec<WireRecord>,
     guards: Vec<TransitGuard>,
     merge_at: Instant,
@@ -173,8 +173,8 @@ struct Arrived {
 impl<R: Requester> Fetch<'_, R> {
     /// How long to let the peer refuse the waiting values. If the peer's own link is the limit, that
     /// is enough for its first copy to arrive and be relayed.
-    fn patience(&self) -> Duration {
-        let bytes: usize = self.waiting.iter().map(|(_, header)| value_of(header).1).sum();
+    fn busy_timeout(&self) -> Duration {
+        let bytes: usize = self.waiting.iter().map(|(_, header)| hash_and_size(header).1).sum();
         // A link that is full has long round trips, and usually moves several chunks in each.
         let measured = self.connection.pacer().chunk_time();
         let own_fetch = measured.unwrap_or(self.connection.round_trip() / 3) * chunks_in(bytes);
@@ -206,7 +206,7 @@ impl<R: Requester> Fetch<'_, R> {
             self.requester.send_bulk(Bulk::Fetch(wanted)).await?;
         }
         self.received = (self.shared.clock.instant(), 0);
-        for Asked { key, guard, .. } in batch {
+        for AskedValue { key, guard, .. } in batch {
             match self.requester.receive_bulk().await? {
                 Bulk::Value { header: Some(header), offset } => {
                     self.receive_value(key, header, offset, guard).await?;
@@ -221,7 +221,7 @@ impl<R: Requester> Fetch<'_, R> {
     }
 
     /// Takes the next values that are not arriving already.
-    fn take_batch(&mut self) -> Vec<Asked> {
+    fn take_batch(&mut self) -> Vec<AskedValue> {
         let Self { shared, connection, .. } = *self;
         let peer = connection.peer().id;
         let waits_for =
@@ -232,8 +232,8 @@ impl<R: Requester> Fetch<'_, R> {
             && let Some((key, header)) = self.waiting.pop_front()
         {
             if let Some(guard) = shared.arriving.begin(header.dot, peer, waits_for) {
-                bytes += wire::record_bytes(key.as_bytes().len(), value_of(&header).1 as u64);
-                batch.push(Asked { key, header, guard });
+                bytes += wire::record_bytes(key.as_bytes().len(), hash_and_size(&header).1 as u64);
+                batch.push(AskedValue { key, header, guard });
             } else {
                 skipped.push((key, header));
             }
@@ -242,10 +242,10 @@ impl<R: Requester> Fetch<'_, R> {
         batch
     }
 
-    fn wanted(&self, batch: &[Asked]) -> Vec<WantedValue> {
+    fn wanted(&self, batch: &[AskedValue]) -> Vec<WantedValue> {
         let mut hashes = BTreeSet::new();
-        let wanted = batch.iter().map(|Asked { key, header, .. }| {
-            let hash = value_of(header).0;
+        let wanted = batch.iter().map(|AskedValue { key, header, .. }| {
+            let hash = hash_and_size(header).0;
             // Several keys may have the same value, but only one can resume it.
             let offset = if hashes.insert(hash) { self.shared.buffers.offset(&hash) } else { 0 };
             WantedValue { key: key.clone(), hash, offset: offset as u64 }
@@ -261,7 +261,7 @@ impl<R: Requester> Fetch<'_, R> {
         guard: TransitGuard,
     ) -> Result<(), StreamError> {
         let Shared { buffers, clock, limits, .. } = self.shared;
-        let (hash, size) = value_of(&header);
+        let (hash, size) = hash_and_size(&header);
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         // The size is the peer's claim, and `resume` allocates all of it.
         if header.content.size() > FRAME_BYTES_MAX as u64 || offset > size {
@@ -280,7 +280,7 @@ impl<R: Requester> Fetch<'_, R> {
             self.merge_if_due().await?;
         }
         let merge_at = began + SLOW / 2;
-        let arrived = Arrived { records: Vec::new(), guards: Vec::new(), merge_at };
+        let arrived = ArrivedValues { records: Vec::new(), guards: Vec::new(), merge_at };
         let arrived = self.arrived.get_or_insert(arrived);
         arrived.guards.push(guard);
         arrived.records.push(WireRecord { key, header, body: value.finish() });
@@ -309,7 +309,7 @@ impl<R: Requester> Fetch<'_, R> {
     }
 
     async fn merge_arrived(&mut self) -> Result<(), StreamError> {
-        if let Some(Arrived { records, guards, .. }) = self.arrived.take() {
+        if let Some(ArrivedValues { records, guards, .. }) = self.arrived.take() {
             let records = check_values(&self.shared.store, records).await?;
             self.requester.merge(records, Vec::new()).await?;
             drop(guards);
@@ -319,7 +319,7 @@ impl<R: Requester> Fetch<'_, R> {
 }
 
 /// Answers a [`Bulk::Fetch`] or a [`Bulk::TryFetch`], and `wrap`s each answer in the stream's kind of
-/// message. Call [`Sent::arrived`] on the peer's next message.
+/// message. Call [`SentValues::on_delivered`] on the peer's next message.
 pub(super) async fn serve_fetch<M: Serialize>(
     shared: &Shared,
     connection: &PeerConnection,
@@ -327,7 +327,7 @@ pub(super) async fn serve_fetch<M: Serialize>(
     request: Bulk,
     wrap: fn(Bulk) -> M,
     exchange: Option<&Exchange>,
-) -> Result<Sent, StreamError> {
+) -> Result<SentValues, StreamError> {
     let may_refuse = matches!(request, Bulk::TryFetch(_));
     let (Bulk::Fetch(wanted) | Bulk::TryFetch(wanted)) = request else {
         return Err(StreamError::unexpected());
@@ -338,7 +338,7 @@ pub(super) async fn serve_fetch<M: Serialize>(
         let is_refused = may_refuse && leaving.is_being_relayed(dot, began);
         if is_refused { None } else { leaving.begin(dot, peer, |_| may_refuse) }
     };
-    let Sending { wanted, mut guards, busy } = shared
+    let FetchAnswer { wanted, mut guards, busy } = shared
         .store
         .blocking(|store| begin_sending(store, wanted, guard_for))
         .await
@@ -359,21 +359,21 @@ pub(super) async fn serve_fetch<M: Serialize>(
             continue;
         };
         // The value may have been replaced since its header was sent.
-        let (current, size) = value_of(&header);
+        let (current, size) = hash_and_size(&header);
         let offset = if current == hash && offset <= size as u64 { offset } else { 0 };
-        let value = shared.buffers.hold(current, body).ok_or_else(StreamError::busy)?;
+        let value = shared.buffers.hold_outgoing(current, body).ok_or_else(StreamError::busy)?;
         send(stream, &wrap(Bulk::Value { header: Some(header), offset })).await?;
         let rest = value.bytes.slice(usize::try_from(offset).unwrap_or_default()..);
         for chunk in rest.chunks(CHUNK_BYTES) {
             send(stream, &wrap(Bulk::Chunk(rest.slice_ref(chunk)))).await?;
         }
     }
-    Ok(Sent { guards, began })
+    Ok(SentValues { guards, began })
 }
 
 /// A request, divided into the values that are sent and the keys that are refused.
 #[derive(Default)]
-struct Sending {
+struct FetchAnswer {
     wanted: Vec<WantedValue>,
     guards: Vec<TransitGuard>,
     busy: Vec<Key>,
@@ -383,8 +383,8 @@ fn begin_sending(
     store: &Store,
     wanted: Vec<WantedValue>,
     guard_for: impl Fn(Dot) -> Option<TransitGuard>,
-) -> Result<Sending, StorageError> {
-    let mut sending = Sending::default();
+) -> Result<FetchAnswer, StorageError> {
+    let mut sending = FetchAnswer::default();
     for value in wanted {
         if let Some(header) = store.sessions().header_only(&value.key, 0)? {
             let Some(guard) = guard_for(header.dot) else {
@@ -404,7 +404,7 @@ fn chunks_in(bytes: usize) -> u32 {
 
 /// Returns the hash and size of a record's value. Both are zero for a tombstone. A peer can claim any
 /// size, so it is capped at that of the largest value.
-fn value_of(header: &Header) -> ([u8; 32], usize) {
+fn hash_and_size(header: &Header) -> ([u8; 32], usize) {
     match header.content {
         Content::Value { hash, size, .. } => {
             (hash, usize::try_from(size).unwrap_or(usize::MAX).min(FRAME_BYTES_MAX))

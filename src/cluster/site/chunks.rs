@@ -15,7 +15,11 @@ pub(super) fn hash_of(header: &Header) -> [u8; 32] {
 }
 
 /// Cuts a value into the chunks that a receiver lacks. There is always at least one.
-pub(super) fn cut(hash: [u8; 32], value: Bytes, has: Progress) -> impl Iterator<Item = Chunk> {
+pub(super) fn remaining_chunks(
+    hash: [u8; 32],
+    value: Bytes,
+    has: Progress,
+) -> impl Iterator<Item = Chunk> {
     let size = value.len();
     let start = if has.hash == hash { has.offset.min(size) } else { 0 };
     (start..=size).step_by(PART_BYTES).map(move |offset| Chunk {

@@ -44,13 +44,13 @@ const OUT_OF_SCOPE: &str = "writes are waiting on the site, because it may not m
                             --accept-loss`";
 
 /// How long a site lets its connection be idle. NAT routers forget a flow after 30 s at the earliest.
-fn heartbeat(is_metered: bool) -> Duration {
+fn heartbeat_interval(is_metered: bool) -> Duration {
     Duration::from_secs(if is_metered { 25 } else { 4 })
 }
 
 /// How long a connection may be silent.
-fn patience(is_metered: bool) -> Duration {
-    heartbeat(is_metered) + Duration::from_secs(12)
+fn idle_timeout(is_metered: bool) -> Duration {
+    heartbeat_interval(is_metered) + Duration::from_secs(12)
 }
 
 /// Estimates the size of the push of a write. The push of a large value has only its header.
@@ -102,12 +102,12 @@ async fn receive<T: DeserializeOwned>(stream: &mut Stream) -> Result<T, LinkErro
     Ok(wire::decode(&stream.receive().await?.ok_or(LinkError::Closed)?)?)
 }
 
-fn stopping() -> CloseReason {
+fn shutdown_reason() -> CloseReason {
     CloseReason::Refused("it is stopping".to_owned())
 }
 
 /// One of the clocks has jumped or drifted. The next connection sets the site's again.
-fn clocks_parted() -> CloseReason {
+fn clock_skew_reason() -> CloseReason {
     let why = "the clocks have moved apart; if this lasts, give the site and the members the same \
                sync.clock_drift_max";
     CloseReason::Refused(why.to_owned())

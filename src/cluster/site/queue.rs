@@ -68,7 +68,7 @@ impl KeyQueue {
     }
 
     /// Puts the keys that are under way back in their places.
-    pub(super) fn rewind(&mut self) {
+    pub(super) fn requeue_in_flight(&mut self) {
         let Self { waiting, under_way, .. } = std::mem::take(self);
         let under_way = under_way.into_iter().map(|(key, ticket)| (ticket, key));
         self.extend(under_way.chain(waiting).collect::<BTreeMap<_, _>>().into_values());

@@ -229,7 +229,7 @@ impl Node {
         // Blocking requests end first, because a site only leaves once it has all its responses.
         stop_waiting.cancel();
         if let Some(hub) = &ops.handles().hub {
-            is_duplicate.run_until_cancelled(hub.clone().hand_over()).await;
+            is_duplicate.run_until_cancelled(hub.clone().drain_sites()).await;
         }
         let first = parts
             .iter()

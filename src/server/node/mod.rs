@@ -29,7 +29,7 @@ use assembly::INCOMING_MAX;
 pub use assembly::{Ending, MemberTransport, Node, NodeParts, Tasks, Transport};
 pub use gossip_keys::{SecretFile, read_secret};
 use kvs_cluster::gossip::GossipSocket;
-use kvs_cluster::peer::{Bound, Endpoint, SiteDialer};
+use kvs_cluster::peer::{BoundSocket, Endpoint, SiteDialer};
 use kvs_core::model::{Member, Timestamp};
 use kvs_core::proto::reconcile::SessionLimits;
 use kvs_core::proto::secret::Secret;
@@ -496,7 +496,7 @@ fn watch_token_keys(
 struct ClusterSockets {
     secret: Secret,
     gossip: GossipSocket,
-    peer: Bound,
+    peer: BoundSocket,
 }
 
 /// Binds the addresses for gossip and peers, unless clustering is off.
@@ -508,7 +508,8 @@ fn bind_cluster(config: &Config, clock: &Clock) -> Result<Option<ClusterSockets>
     let address = config.gossip.listen;
     let gossip = GossipSocket::bind(address)
         .map_err(|error| cannot_listen("gossip.listen", address, &error))?;
-    let peer = Bound::new(&config.peer, &config.node.name, clock).map_err(NodeError::Start)?;
+    let peer =
+        BoundSocket::new(&config.peer, &config.node.name, clock).map_err(NodeError::Start)?;
     Ok(Some(ClusterSockets { secret, gossip, peer }))
 }
 

@@ -33,9 +33,9 @@ impl Ops {
         self.is_site() && self.store().is_unsent(dot)
     }
 
-    /// See [`Site::note_quorum`](kvs_cluster::site::Site::note_quorum).
+    /// See [`Site::set_missed_quorum`](kvs_cluster::site::Site::set_missed_quorum).
     pub(crate) fn note_quorum(&self, has_missed: bool) {
-        self.node.site.as_ref().inspect(|site| site.note_quorum(has_missed));
+        self.node.site.as_ref().inspect(|site| site.set_missed_quorum(has_missed));
     }
 
     /// Opens a stream for a request that the hub has to run. Also returns this site's position from
@@ -50,7 +50,7 @@ impl Ops {
         }
         let site = self.node.site.as_ref().ok_or_else(|| Error::internal("this is not a site"))?;
         let position = self.store().feed().position();
-        let opened = timeout(STREAM_WAIT, site.forward()).await;
+        let opened = timeout(STREAM_WAIT, site.open_forward_stream()).await;
         let opened = opened.unwrap_or_else(|_| Err("too many requests are in progress".to_owned()));
         Ok((opened.map_err(Error::cut_off)?, position))
     }

@@ -49,14 +49,14 @@ const EXPIRY_POLL: Duration = Duration::from_secs(2);
 
 /// A bound socket with verified certificates. This lets a node learn its address before it creates
 /// the [`Endpoint`].
-pub struct Bound {
+pub struct BoundSocket {
     tls: Tls,
     certificates: Option<CertificateReloader<Tls>>,
     socket: UdpSocket,
     address: SocketAddr,
 }
 
-impl Bound {
+impl BoundSocket {
     /// Loads and verifies the certificates for the node `name`, and binds `peer.listen`.
     ///
     /// # Errors
@@ -119,7 +119,7 @@ impl Endpoint {
     /// # Errors
     /// Fails if the socket cannot be registered or `me` is invalid.
     pub fn new(
-        bound: Bound,
+        bound: BoundSocket,
         me: Member,
         key: PeerKey,
         clock: Clock,
@@ -198,15 +198,15 @@ impl Endpoint {
         Ok(self.outgoing.get_or_init(|| outgoing))
     }
 
-    fn client(&self) -> quinn::ClientConfig {
+    fn client_config(&self) -> quinn::ClientConfig {
         self.client.lock().clone()
     }
 
     /// Switches to new certificates, and closes the connections that they do not trust.
-    fn renew(&self, tls: Tls) {
+    fn replace_tls(&self, tls: Tls) {
         self.quic.set_server_config(Some(tls.server));
         *self.client.lock() = tls.client;
-        self.shared.trust().replace(tls.verifier);
+        self.shared.trust().replace_verifier(tls.verifier);
         if let Err(error) = self.sites.renew(&tls.material) {
             tracing::error!("sites still get the previous peer.cert; issue another one: {error}");
         }
@@ -237,7 +237,7 @@ impl Endpoint {
                         tracing::error!("the peer.listen socket failed; restart this node");
                         break;
                     };
-                    self.admit(arrived, &mut connections);
+                    self.on_incoming(arrived, &mut connections);
                 }
             }
         }
@@ -254,7 +254,7 @@ impl Endpoint {
         let Some(mut certificates) = certificates else { return std::future::pending().await };
         loop {
             let tls = certificates.next_reload(&self.shared.metrics).await;
-            self.renew(tls);
+            self.replace_tls(tls);
         }
     }
 
@@ -266,14 +266,14 @@ impl Endpoint {
         }
     }
 
-    fn admit(&self, arrived: quinn::Incoming, connections: &mut JoinSet<()>) {
+    fn on_incoming(&self, arrived: quinn::Incoming, connections: &mut JoinSet<()>) {
         let address = arrived.remote_address().ip();
         let (handshakes, connections_max) = if is_site(&arrived) {
             (&self.sites.handshakes, SITE_CONNECTIONS_MAX)
         } else {
             (&self.handshakes, CONNECTIONS_MAX)
         };
-        if !arrived.remote_address_validated() && handshakes.need_proof(address) {
+        if !arrived.remote_address_validated() && handshakes.needs_retry(address) {
             if let Err(error) = arrived.retry() {
                 error.into_incoming().ignore();
             }
@@ -282,7 +282,7 @@ impl Endpoint {
         if self.quic.open_connections() >= connections_max {
             return arrived.ignore();
         }
-        match handshakes.begin(address) {
+        match handshakes.try_acquire(address) {
             Some(handshake) if is_site(&arrived) => {
                 let sites = self.sites.clone();
                 connections.spawn(async move {
@@ -297,23 +297,23 @@ impl Endpoint {
         }
     }
 
-    async fn reach(&self, to: &Member) -> Result<QuicLink, ConnectError> {
+    async fn connect_to(&self, to: &Member) -> Result<QuicLink, ConnectError> {
         let endpoint = self.endpoint_for(to.peer).map_err(|e| ConnectError::Lost(e.to_string()))?;
-        let connecting = endpoint.connect_with(self.client(), to.peer, &to.name);
-        let connecting = connecting.map_err(|e| unconnectable(e, to))?;
-        let connection = connecting.await.map_err(|e| failure_of(&e, to))?;
+        let connecting = endpoint.connect_with(self.client_config(), to.peer, &to.name);
+        let connecting = connecting.map_err(|e| connect_error(e, to))?;
+        let connection = connecting.await.map_err(|e| classify_failure(&e, to))?;
         let end = |failure| match failure {
             // The connection's close reason is more informative than the stream error.
-            ConnectError::Lost(why) => {
-                connection.close_reason().map_or(ConnectError::Lost(why), |e| failure_of(&e, to))
-            }
+            ConnectError::Lost(why) => connection
+                .close_reason()
+                .map_or(ConnectError::Lost(why), |e| classify_failure(&e, to)),
             ConnectError::Rejected(rejection) => {
                 rejection.close(&connection);
                 ConnectError::Rejected(rejection)
             }
             other @ ConnectError::RejectedByPeer(_) => other,
         };
-        let peer = self.greet(&connection, to).await.map_err(end)?;
+        let peer = self.exchange_hellos(&connection, to).await.map_err(end)?;
         Ok(QuicLink::new(self.shared.clone(), connection, peer, None))
     }
 
@@ -321,14 +321,18 @@ impl Endpoint {
     ///
     /// The hello does not wait for the peer's proof, which would cost a round trip. It only goes to
     /// the holder of the certificate that was asked for, and says nothing about the data.
-    async fn greet(&self, connection: &Connection, to: &Member) -> Result<Member, ConnectError> {
+    async fn exchange_hellos(
+        &self,
+        connection: &Connection,
+        to: &Member,
+    ) -> Result<Member, ConnectError> {
         let opened = connection.open_bi().await;
         let (mut writer, mut reader) = opened.map_err(|e| ConnectError::Lost(e.to_string()))?;
         let key = &self.shared.key;
         hello::send_proof(key, Side::Dialer, connection, &mut writer).await?;
         let counters = Counters::new(&self.shared.metrics, "hello");
         let mut outgoing = Stream::new(tokio::io::empty(), writer, &counters);
-        outgoing.put(&self.shared.own_bytes, None).await?;
+        outgoing.write_frame(&self.shared.own_bytes, None).await?;
         outgoing.finish().await.map_err(|e| ConnectError::Lost(e.to_string()))?;
         let who = format!("{:?}", to.name);
         hello::check_proof(key, Side::Acceptor, connection, &mut reader, &who).await?;
@@ -359,14 +363,14 @@ impl Dialer for Endpoint {
     fn dial<'a>(&'a self, to: &'a Member, within: Duration) -> BoxFuture<'a, Dialed> {
         Box::pin(async move {
             let Member { name, peer, .. } = to;
-            let failure = match timeout(within, self.reach(to)).await {
+            let failure = match timeout(within, self.connect_to(to)).await {
                 Ok(Ok(link)) => return Ok(Arc::new(link) as Arc<dyn Link>),
                 Ok(Err(failure)) => failure,
                 Err(_) => ConnectError::Lost(format!("no answer within {} s", within.as_secs())),
             };
             Err(match failure {
                 ConnectError::Rejected(rejection) => {
-                    self.shared.rejections.note(*peer, &rejection);
+                    self.shared.rejections.record(*peer, &rejection);
                     PeerError::Rejected(format!("{name} at {peer}: {}", rejection.detail))
                 }
                 ConnectError::RejectedByPeer(why) => {
@@ -380,7 +384,7 @@ impl Dialer for Endpoint {
     }
 }
 
-fn unconnectable(error: quinn::ConnectError, to: &Member) -> ConnectError {
+fn connect_error(error: quinn::ConnectError, to: &Member) -> ConnectError {
     match error {
         quinn::ConnectError::InvalidServerName(_) => {
             let detail = format!("{:?} is not a valid certificate name", to.name);
@@ -391,7 +395,7 @@ fn unconnectable(error: quinn::ConnectError, to: &Member) -> ConnectError {
 }
 
 /// Classifies a dialed connection that closed before authentication finished.
-fn failure_of(error: &ConnectionError, to: &Member) -> ConnectError {
+fn classify_failure(error: &ConnectionError, to: &Member) -> ConnectError {
     let name = &to.name;
     // A machine that boots with the wrong date fails here, before a session can compare clocks.
     let out_of_date =

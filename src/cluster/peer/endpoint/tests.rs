@@ -97,7 +97,7 @@ impl Node {
     }
 
     fn start_as(tls: Tls, me: Member, cluster: u8, clock: Clock) -> Self {
-        let bound = Bound::with_tls(tls, "127.0.0.1:0".parse().unwrap()).unwrap();
+        let bound = BoundSocket::with_tls(tls, "127.0.0.1:0".parse().unwrap()).unwrap();
         let own = bound.local_addr();
         let me = Member { gossip: own, peer: own, http: own, ..me };
         let metrics = Metrics::new();
@@ -164,7 +164,7 @@ impl Node {
 
     /// Connects and stops after the TLS handshake.
     async fn raw(&self, to: &Self) -> Connection {
-        let client = self.endpoint.client();
+        let client = self.endpoint.client_config();
         let to = &to.me;
         within(self.endpoint.quic.connect_with(client, to.peer, &to.name).unwrap()).await.unwrap()
     }
@@ -338,11 +338,11 @@ async fn connections_in_both_directions_end_with_the_trust_in_their_authority() 
     let links = [n1.dial(&thief.me).await.unwrap(), thief.dial(&n1.me).await.unwrap()];
     // This one has passed TLS, but holds back its hello until the CA has been replaced.
     let (late, mut writer, _reader) = thief.proven(&n1).await;
-    n1.endpoint.renew(ca.tls("n1", &ca));
+    n1.endpoint.replace_tls(ca.tls("n1", &ca));
     assert!(links.iter().all(|link| link.accept().now_or_never().is_none()));
 
     let new = Ca::new();
-    n1.endpoint.renew(new.tls("n1", &new));
+    n1.endpoint.replace_tls(new.tls("n1", &new));
     for link in links {
         assert_eq!(within(link.accept()).await.err(), Some(Closed::Lost));
     }
@@ -565,7 +565,7 @@ async fn garbage_datagrams_do_no_harm() {
 #[tokio::test]
 async fn an_address_that_is_taken_is_named() {
     let (ca, n1, _n2) = pair();
-    let error = Bound::with_tls(ca.tls("n3", &ca), n1.me.peer).err().unwrap();
+    let error = BoundSocket::with_tls(ca.tls("n3", &ca), n1.me.peer).err().unwrap();
     assert!(error.contains("peer.listen") && error.contains(&n1.me.peer.to_string()), "{error}");
 }
 
@@ -647,7 +647,7 @@ async fn a_site_accepts_only_hubs_of_its_authority_and_notes_an_expired_certific
 
     let authorities = hub.endpoint.authorities();
     let long_ago = Clock::from_source(Fixed::new(1_000_000_000_000_000, 1));
-    hub.endpoint.renew(other.tls_issued(&long_ago, "n1", &other));
+    hub.endpoint.replace_tls(other.tls_issued(&long_ago, "n1", &other));
     assert!(authorities.has_changed().unwrap());
     assert!(matches!(dial_hubs(&site(SITE), &[&hub], &ca).await, Err(PeerError::Rejected(_))));
     let link = dial_hubs(&site(SITE), &[&hub], &other).await.unwrap();
@@ -659,9 +659,10 @@ async fn sites_and_members_have_separate_handshake_slots() {
     let (ca, mut hub, member) = pair();
     let _admitted = open_to_sites(&hub);
     let here = hub.me.peer.ip();
-    let fill = |slots: &Handshakes| std::iter::from_fn(|| slots.begin(here)).collect::<Vec<_>>();
+    let fill =
+        |slots: &Handshakes| std::iter::from_fn(|| slots.try_acquire(here)).collect::<Vec<_>>();
     let flood = fill(&hub.endpoint.sites.handshakes);
-    assert!(hub.endpoint.site_listener().tunnel(here).is_none());
+    assert!(hub.endpoint.site_listener().reserve_tunnel(here).is_none());
     hub.serves(&member).await;
     drop(flood);
     let _flood = fill(&hub.endpoint.handshakes);
@@ -678,7 +679,7 @@ async fn a_tunnel_ends_on_silence_and_at_once_on_an_oversized_message() {
     for (sent, limit) in [(&[][..], DEADLINE), (oversized, Duration::from_secs(1))] {
         let (mut client, server) = tokio::io::duplex(64);
         tokio::io::AsyncWriteExt::write_all(&mut client, sent).await.unwrap();
-        let tunnel = hub.endpoint.site_listener().tunnel(hub.me.peer.ip()).unwrap();
+        let tunnel = hub.endpoint.site_listener().reserve_tunnel(hub.me.peer.ip()).unwrap();
         timeout(limit, tunnel.serve(server)).await.unwrap();
     }
     // The example from RFC 6455.

@@ -123,7 +123,7 @@ impl Stream {
 
     /// Counts `bytes` that were read from the stream before framing began.
     pub(super) fn with_received(mut self, bytes: usize) -> Self {
-        self.count(bytes);
+        self.count_received(bytes);
         self
     }
 
@@ -155,7 +155,7 @@ impl Stream {
     /// Returns `Unreachable` if the stream is broken, or `Malformed` without sending anything if
     /// the frame exceeds [`FRAME_BYTES_MAX`].
     pub async fn send(&mut self, frame: &[u8]) -> Result<(), PeerError> {
-        self.put(frame, None).await.map_err(PeerError::from)
+        self.write_frame(frame, None).await.map_err(PeerError::from)
     }
 
     /// Like [`Stream::send`], but times out if there is no progress for `idle`, or if the rate
@@ -164,10 +164,10 @@ impl Stream {
     /// # Errors
     /// Returns `Unreachable` on timeout. See also [`Stream::send`].
     pub async fn send_within(&mut self, frame: &[u8], idle: Duration) -> Result<(), PeerError> {
-        self.put(frame, Some(idle)).await.map_err(PeerError::from)
+        self.write_frame(frame, Some(idle)).await.map_err(PeerError::from)
     }
 
-    pub(super) async fn put(
+    pub(super) async fn write_frame(
         &mut self,
         frame: &[u8],
         idle: Option<Duration>,
@@ -224,8 +224,8 @@ impl Stream {
     /// Returns `Unreachable` if the stream is broken, or `Malformed` if a frame is truncated,
     /// oversized or corrupt. The stream cannot be used afterwards.
     pub async fn receive(&mut self) -> Result<Option<Bytes>, PeerError> {
-        let received = self.next(None).await;
-        self.counted(received)
+        let received = self.read_frame(None).await;
+        self.count_errors(received)
     }
 
     /// Like [`Stream::receive`], but times out if nothing arrives for `idle`, or if a frame's rate
@@ -235,12 +235,12 @@ impl Stream {
     /// Returns `Unreachable` on timeout, in which case the call may be retried. See also
     /// [`Stream::receive`].
     pub async fn receive_within(&mut self, idle: Duration) -> Result<Option<Bytes>, PeerError> {
-        let received = self.next(Some(idle)).await;
-        self.counted(received)
+        let received = self.read_frame(Some(idle)).await;
+        self.count_errors(received)
     }
 
     /// Counts protocol violations and converts the error.
-    fn counted(
+    fn count_errors(
         &self,
         received: Result<Option<Bytes>, FrameError>,
     ) -> Result<Option<Bytes>, PeerError> {
@@ -256,7 +256,7 @@ impl Stream {
         received.map_err(PeerError::from)
     }
 
-    pub(super) async fn next(
+    pub(super) async fn read_frame(
         &mut self,
         idle: Option<Duration>,
     ) -> Result<Option<Bytes>, FrameError> {
@@ -271,7 +271,7 @@ impl Stream {
             // An idle stream is harmless, but a partial frame ties up memory.
             let idle = idle.unwrap_or(FRAME_SILENCE_MAX);
             if frame.permit.is_none() && frame.plain_bytes > UNBUDGETED_BYTES_MAX {
-                let permit = timeout(idle, self.budget.take(frame.plain_bytes)).await;
+                let permit = timeout(idle, self.budget.acquire(frame.plain_bytes)).await;
                 frame.permit = Some(permit.map_err(|_| FrameError::Crowded(idle))?);
             }
             let missing = frame.sent_bytes - frame.sent.len();
@@ -286,7 +286,7 @@ impl Stream {
             let mut space = (&mut frame.sent).limit(missing);
             let reading = self.reader.read_buf(&mut space);
             let pace = pace.get_or_insert_with(|| StreamPace::new(idle));
-            let came = pace.keep(reading, FrameError::Silent).await?;
+            let came = pace.enforce(reading, FrameError::Silent).await?;
             if came == 0 {
                 return Err(FrameError::Truncated);
             }
@@ -323,7 +323,7 @@ impl Stream {
         let Some(PartialFrame { sent_bytes, plain_bytes, sent, permit }) = self.frame.take() else {
             return Err(FrameError::Truncated);
         };
-        self.count(sent_bytes + HEAD_BYTES);
+        self.count_received(sent_bytes + HEAD_BYTES);
         self.bytes_answered = self.bytes_sent;
         let plain = if sent_bytes == plain_bytes {
             sent
@@ -336,7 +336,7 @@ impl Stream {
         })
     }
 
-    fn count(&mut self, bytes: usize) {
+    fn count_received(&mut self, bytes: usize) {
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
         self.bytes_received += bytes;
         self.counters.received.inc_by(bytes);
@@ -366,7 +366,7 @@ impl StreamPace {
     }
 
     /// Waits for one read or write and returns its byte count. Cancel-safe if `moving` is.
-    async fn keep(
+    async fn enforce(
         &mut self,
         moving: impl Future<Output = std::io::Result<usize>>,
         silent: impl FnOnce(Duration) -> FrameError,
@@ -393,7 +393,7 @@ async fn write(
     let Some(pace) = pace else { return Ok(writer.write_all(bytes).await?) };
     let mut rest = bytes;
     while !rest.is_empty() {
-        let taken = pace.keep(writer.write(rest), FrameError::Stuck).await?;
+        let taken = pace.enforce(writer.write(rest), FrameError::Stuck).await?;
         if taken == 0 {
             return Err(std::io::Error::from(std::io::ErrorKind::WriteZero).into());
         }

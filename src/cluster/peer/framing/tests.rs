@@ -125,7 +125,7 @@ async fn large_frames_wait_for_room_and_small_ones_do_not() {
     let budget = FrameBudget::default();
     let frame = vec![7; 2 * UNBUDGETED_BYTES_MAX];
     let small = vec![7; 100];
-    let held = [budget.take(FRAME_BYTES_MAX).await, budget.take(FRAME_BYTES_MAX).await];
+    let held = [budget.acquire(FRAME_BYTES_MAX).await, budget.acquire(FRAME_BYTES_MAX).await];
     let (a, b) = tokio::io::duplex(1 << 20);
     let mut a = over(a);
     let mut b = over(b).with_budget(budget);
@@ -137,9 +137,9 @@ async fn large_frames_wait_for_room_and_small_ones_do_not() {
     drop(held);
     let large = b.receive().await.unwrap().unwrap();
     assert_eq!(large, frame);
-    assert!(b.budget.take(2 * FRAME_BYTES_MAX).now_or_never().is_none(), "still reserved");
+    assert!(b.budget.acquire(2 * FRAME_BYTES_MAX).now_or_never().is_none(), "still reserved");
     drop(large);
-    assert!(b.budget.take(2 * FRAME_BYTES_MAX).now_or_never().is_some());
+    assert!(b.budget.acquire(2 * FRAME_BYTES_MAX).now_or_never().is_some());
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ use super::link::QuicSiteLink;
 use super::probe::Prober;
 use super::tunnel;
 use crate::peer::accept::is_crypto;
-use crate::peer::tls::chain;
+use crate::peer::tls::peer_chain;
 use crate::peer::{HubDialer, HubPeer, Link, PeerError, printable};
 use kvs_core::model::{CaHash, HubAddress};
 use kvs_runtime::clock::Clock;
@@ -34,7 +34,7 @@ const STEP_MAX: Duration = Duration::from_secs(10);
 const HEAD_START: Duration = Duration::from_millis(250);
 const UDP_HEAD_START: Duration = Duration::from_millis(1500);
 /// How long one hub's handshake keeps the others waiting.
-const TURN_MAX: Duration = Duration::from_secs(2);
+const HANDSHAKE_LOCK_WAIT: Duration = Duration::from_secs(2);
 /// The size limit for a hub's frames.
 const FRAME_BYTES_MAX: usize = 1 << 20;
 /// quinn needs an address for the other end of a tunnel. Nothing is sent there.
@@ -87,14 +87,14 @@ struct Race {
     config: quinn::ClientConfig,
     udp_hubs: u32,
     /// Held during a handshake, so that a site usually pays for only one.
-    turn: Mutex<()>,
+    handshake_lock: Mutex<()>,
     /// Counts the attempts that are past probing. The dial waits for them.
     underway: TaskTracker,
     ends_at: Instant,
 }
 
 /// A connection, and the task that runs its tunnel.
-type Reached = (Connection, JoinSet<()>);
+type Established = (Connection, JoinSet<()>);
 
 impl SiteDialer {
     /// Creates a dialer for the site whose private key is `secret`.
@@ -118,7 +118,7 @@ impl SiteDialer {
     }
 
     /// Makes `routes` match `hubs`, in order of preference.
-    fn update(&self, routes: &mut Vec<Route>, hubs: &[HubAddress]) {
+    fn update_routes(&self, routes: &mut Vec<Route>, hubs: &[HubAddress]) {
         routes.retain(|route| hubs.contains(&route.hub));
         for hub in hubs {
             if routes.iter().all(|route| route.hub != *hub) {
@@ -141,7 +141,11 @@ impl SiteDialer {
         });
     }
 
-    async fn first(&self, routes: &mut [Route], race: &Race) -> Option<(HubAddress, Reached)> {
+    async fn race_routes(
+        &self,
+        routes: &mut [Route],
+        race: &Race,
+    ) -> Option<(HubAddress, Established)> {
         let mut attempts = FuturesUnordered::new();
         for (place, route) in (0..).zip(routes) {
             let mut delay = (HEAD_START * place).min(DIAL_MAX / 2);
@@ -150,7 +154,7 @@ impl SiteDialer {
             }
             attempts.push(async move {
                 sleep(delay).await;
-                Some((route.hub.clone(), self.pursue(route, race).await?))
+                Some((route.hub.clone(), self.dial_route(route, race).await?))
             });
         }
         loop {
@@ -172,18 +176,18 @@ impl SiteDialer {
     }
 
     /// Tries one hub until it accepts or refuses, or until the dial is over.
-    async fn pursue(&self, route: &mut Route, race: &Race) -> Option<Reached> {
+    async fn dial_route(&self, route: &mut Route, race: &Race) -> Option<Established> {
         while self.clock.instant() < race.ends_at {
             sleep_until(route.retry_at).await;
             let reached = if let Some(prober) = &mut route.prober {
                 route.failure = None;
-                let address = prober.find(self.budget.probe * race.udp_hubs).await;
+                let address = prober.probe_until_answered(self.budget.probe * race.udp_hubs).await;
                 let _underway = race.underway.token();
-                over_udp(address, race).await
+                connect_udp(address, race).await
             } else {
                 let _underway = race.underway.token();
-                match step(tunnel::request(&route.hub, &self.clock)).await {
-                    Ok(response) => over_tunnel(response, race).await,
+                match with_step_timeout(tunnel::request_tunnel(&route.hub, &self.clock)).await {
+                    Ok(response) => connect_tunnel(response, race).await,
                     Err(failure) => {
                         route.retry_at = self.clock.instant() + self.budget.unreached;
                         route.failure = Some(failure);
@@ -217,19 +221,20 @@ impl HubDialer for SiteDialer {
         Box::pin(async move {
             let config = site_config(self.signer.clone(), authorities, &self.clock);
             let mut routes = self.routes.lock().await;
-            self.update(&mut routes, hubs);
+            self.update_routes(&mut routes, hubs);
             let race = Race {
                 config: config.map_err(|e| PeerError::Rejected(e.to_string()))?,
                 udp_hubs: hubs.iter().map(|hub| u32::from(!hub.is_url())).sum(),
-                turn: Mutex::default(),
+                handshake_lock: Mutex::default(),
                 underway: TaskTracker::new(),
                 ends_at: self.clock.instant() + DIAL_MAX,
             };
-            let Some((address, (connection, task))) = self.first(&mut routes, &race).await else {
-                return Err(summarize(&routes));
+            let Some((address, (connection, task))) = self.race_routes(&mut routes, &race).await
+            else {
+                return Err(combined_error(&routes));
             };
             routes.iter_mut().filter_map(|route| route.prober.as_mut()).for_each(Prober::close);
-            let validity = validity(&chain(&connection), authorities);
+            let validity = validity(&peer_chain(&connection), authorities);
             Ok(Arc::new(QuicSiteLink {
                 connection,
                 peer: HubPeer { address, validity },
@@ -241,52 +246,59 @@ impl HubDialer for SiteDialer {
     }
 }
 
-async fn over_udp(address: SocketAddr, race: &Race) -> Result<Reached, PeerError> {
+async fn connect_udp(address: SocketAddr, race: &Race) -> Result<Established, PeerError> {
     // This socket is tied to no address, so the connection survives when the machine gets another.
-    let socket = net::bind_outgoing().map_err(lost)?;
+    let socket = net::bind_outgoing().map_err(unreachable)?;
     let runtime = Arc::new(quinn::TokioRuntime);
     let endpoint = quinn::Endpoint::new(quinn::EndpointConfig::default(), None, socket, runtime);
-    Ok((shake_hands(&endpoint.map_err(lost)?, address, race).await?, JoinSet::new()))
+    Ok((handshake(&endpoint.map_err(unreachable)?, address, race).await?, JoinSet::new()))
 }
 
-async fn over_tunnel(response: reqwest::Response, race: &Race) -> Result<Reached, PeerError> {
-    let socket = step(tunnel::upgrade(response)).await?;
-    let (endpoint, carrying) = tunnel::endpoint(socket, None, TUNNEL_END).map_err(lost)?;
+async fn connect_tunnel(
+    response: reqwest::Response,
+    race: &Race,
+) -> Result<Established, PeerError> {
+    let socket = with_step_timeout(tunnel::upgrade(response)).await?;
+    let (endpoint, carrying) = tunnel::endpoint(socket, None, TUNNEL_END).map_err(unreachable)?;
     let mut task = JoinSet::new();
     task.spawn(carrying);
-    Ok((shake_hands(&endpoint, TUNNEL_END, race).await?, task))
+    Ok((handshake(&endpoint, TUNNEL_END, race).await?, task))
 }
 
-async fn shake_hands(
+async fn handshake(
     endpoint: &quinn::Endpoint,
     address: SocketAddr,
     race: &Race,
 ) -> Result<Connection, PeerError> {
-    let _turn = timeout(TURN_MAX, race.turn.lock()).await;
-    let connecting = endpoint.connect_with(race.config.clone(), address, "hub").map_err(lost)?;
+    let _guard = timeout(HANDSHAKE_LOCK_WAIT, race.handshake_lock.lock()).await;
+    let connecting =
+        endpoint.connect_with(race.config.clone(), address, "hub").map_err(unreachable)?;
     let late =
         "it answers, but the handshake timed out; the hub is busy, or the link loses packets";
-    timeout(STEP_MAX, connecting).await.map_err(|_| lost(late))?.map_err(|error| match error {
+    timeout(STEP_MAX, connecting).await.map_err(|_| unreachable(late))?.map_err(|error| match error
+    {
         ConnectionError::TransportError(e) if is_crypto(e.code) => PeerError::Rejected(format!(
             "it has no member's certificate from the CA that this site trusts ({}); check the \
              address, or get a new join string (`kvs site rekey NAME`)",
             printable(&e.reason),
         )),
-        other => lost(other),
+        other => unreachable(other),
     })
 }
 
-async fn step<T>(step: impl Future<Output = Result<T, String>>) -> Result<T, PeerError> {
+async fn with_step_timeout<T>(
+    step: impl Future<Output = Result<T, String>>,
+) -> Result<T, PeerError> {
     let late = "no answer; check the link, the firewall and HTTPS_PROXY";
-    timeout(STEP_MAX, step).await.map_err(|_| lost(late))?.map_err(PeerError::Unreachable)
+    timeout(STEP_MAX, step).await.map_err(|_| unreachable(late))?.map_err(PeerError::Unreachable)
 }
 
-fn lost(why: impl std::fmt::Display) -> PeerError {
+fn unreachable(why: impl std::fmt::Display) -> PeerError {
     PeerError::Unreachable(printable(&why.to_string()))
 }
 
 /// Names the cause for each hub. Hubs with the same cause are listed together.
-fn summarize(routes: &[Route]) -> PeerError {
+fn combined_error(routes: &[Route]) -> PeerError {
     use PeerError::{Malformed, Rejected, Unreachable};
     if routes.is_empty() {
         return Rejected("this site has no hub; get a new join string".to_owned());

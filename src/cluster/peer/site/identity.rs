@@ -119,7 +119,7 @@ pub(super) fn hub_config(material: &Material, clock: &Clock) -> Result<quinn::Se
     server.session_storage = Arc::new(NoServerSessionStorage {});
     server.send_tls13_tickets = 0;
     let server = QuicServerConfig::try_from(server).map_err(|e| Error::General(e.to_string()))?;
-    let mut server = tls::server_config(server, transport(STREAMS_MAX));
+    let mut server = tls::server_config(server, site_transport_config(STREAMS_MAX));
     let mut tokens = ValidationTokenConfig::default();
     tokens.sent(0);
     server.validation_token_config(tokens);
@@ -143,12 +143,14 @@ pub(super) fn site_config(
     let mut client = quinn::ClientConfig::new(Arc::new(client));
     let clock = clock.clone();
     let first_id = move || ConnectionId::new(&[MARK, clock.random()].concat());
-    client.transport_config(Arc::new(transport(0))).initial_dst_cid_provider(Arc::new(first_id));
+    client
+        .transport_config(Arc::new(site_transport_config(0)))
+        .initial_dst_cid_provider(Arc::new(first_id));
     Ok(client)
 }
 
 /// Configures the TLS around a tunnel.
-pub(super) fn outer_config(clock: &Clock) -> Result<ClientConfig, Error> {
+pub(super) fn tunnel_tls_config(clock: &Clock) -> Result<ClientConfig, Error> {
     Ok(ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()?
         .dangerous()
@@ -156,8 +158,8 @@ pub(super) fn outer_config(clock: &Clock) -> Result<ClientConfig, Error> {
         .with_no_client_auth())
 }
 
-fn transport(streams_max: u32) -> TransportConfig {
-    let mut transport = tls::transport(streams_max, CONNECTION_WINDOW_BYTES);
+fn site_transport_config(streams_max: u32) -> TransportConfig {
+    let mut transport = tls::transport_config(streams_max, CONNECTION_WINDOW_BYTES);
     transport
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
         .send_window(CONNECTION_WINDOW_BYTES.into())

@@ -17,7 +17,7 @@ use super::tunnel;
 use crate::peer::accept::{HANDSHAKE_MAX, is_crypto};
 use crate::peer::limits::{Handshake, Handshakes};
 use crate::peer::rejection::{Reason, Rejection, RejectionLog, printable};
-use crate::peer::tls::{Material, chain};
+use crate::peer::tls::{Material, peer_chain};
 use crate::peer::{SiteGate, SitePeer};
 use kvs_core::model::CaHash;
 use kvs_core::proto::site::FRAME_BYTES_MAX;
@@ -78,8 +78,8 @@ impl SiteListener {
     /// Reserves a tunnel for a client at `address`. Returns `None` if too many handshakes are in
     /// progress.
     #[must_use]
-    pub fn tunnel(self: &Arc<Self>, address: IpAddr) -> Option<Tunnel> {
-        let handshake = self.handshakes.begin(address)?;
+    pub fn reserve_tunnel(self: &Arc<Self>, address: IpAddr) -> Option<Tunnel> {
+        let handshake = self.handshakes.try_acquire(address)?;
         Some(Tunnel { listener: self.clone(), address: SocketAddr::new(address, 0), handshake })
     }
 
@@ -104,12 +104,12 @@ impl SiteListener {
             // Sites lose their links all the time.
             _ => return,
         };
-        self.rejections.note(address, &Rejection::new(Reason::Site, detail));
+        self.rejections.record(address, &Rejection::new(Reason::Site, detail));
     }
 
     fn admit(&self, connection: &Connection, address: SocketAddr) -> Result<(), String> {
         let gate = self.gate.get().ok_or("the hub is still starting")?;
-        let key = chain(connection).first().and_then(|der| presented_key(der));
+        let key = peer_chain(connection).first().and_then(|der| presented_key(der));
         gate.admit(Arc::new(QuicSiteLink {
             connection: connection.clone(),
             peer: SitePeer { key: key.ok_or("the site presented no key")?, address },

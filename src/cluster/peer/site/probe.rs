@@ -70,7 +70,7 @@ impl Prober {
     }
 
     /// Sends a probe every `period`, and returns the address that answers. Cancel-safe.
-    pub(super) async fn find(&mut self, period: Duration) -> SocketAddr {
+    pub(super) async fn probe_until_answered(&mut self, period: Duration) -> SocketAddr {
         let mut send_at = self.clock.instant();
         loop {
             let now = self.clock.instant();
@@ -79,13 +79,13 @@ impl Prober {
                 self.lookup = Some(Box::pin(async { Ok(lookup_host(name).await?.collect()) }));
             }
             if now >= send_at {
-                self.send();
+                self.send_probes();
                 send_at = now + period;
             }
             tokio::select! {
                 biased;
                 Some(found) = OptionFuture::from(self.lookup.as_mut()) => {
-                    if self.retarget(&found.unwrap_or_default(), period) {
+                    if self.set_targets(&found.unwrap_or_default(), period) {
                         send_at = now;
                     }
                 }
@@ -104,7 +104,7 @@ impl Prober {
     }
 
     /// Takes the result of a lookup, and returns whether the addresses have changed.
-    fn retarget(&mut self, found: &[SocketAddr], period: Duration) -> bool {
+    fn set_targets(&mut self, found: &[SocketAddr], period: Duration) -> bool {
         let some = |v4| found.iter().filter(move |it| it.is_ipv4() == v4).take(ADDRESSES_MAX);
         let found = || some(false).chain(some(true));
         let is_new = found().any(|address| self.targets.iter().all(|(known, _)| known != address));
@@ -118,14 +118,14 @@ impl Prober {
         is_new
     }
 
-    fn send(&mut self) {
+    fn send_probes(&mut self) {
         if self.clock.instant() - self.opened_at >= PORT_LIFETIME {
             self.close();
         }
         let mut failure = None;
         for (to, socket) in &mut self.targets {
             if socket.is_none() {
-                *socket = open(*to).map_err(|error| failure = Some(error)).ok();
+                *socket = connect_socket(*to).map_err(|error| failure = Some(error)).ok();
                 if socket.is_some() {
                     SILENT.clone_into(&mut self.cause);
                 }
@@ -150,7 +150,7 @@ impl Prober {
 }
 
 /// Opens a connected socket, which unlike others is told when a port is closed.
-fn open(to: SocketAddr) -> io::Result<UdpSocket> {
+fn connect_socket(to: SocketAddr) -> io::Result<UdpSocket> {
     let socket = net::bind_outgoing()?;
     socket.connect(net::to_family_of(socket.local_addr()?, to))?;
     socket.set_nonblocking(true)?;

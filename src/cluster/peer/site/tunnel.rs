@@ -23,7 +23,7 @@ use tokio::sync::mpsc;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Message, Role, WebSocketConfig};
 
-use super::identity::outer_config;
+use super::identity::tunnel_tls_config;
 use crate::peer::accept::GRACEFUL_CLOSE;
 use crate::peer::printable;
 use kvs_core::model::HubAddress;
@@ -43,14 +43,17 @@ pub fn websocket_accept(key: &[u8]) -> String {
 }
 
 /// Asks `hub` for a tunnel, through the proxy that the environment names.
-pub(super) async fn request(hub: &HubAddress, clock: &Clock) -> Result<reqwest::Response, String> {
+pub(super) async fn request_tunnel(
+    hub: &HubAddress,
+    clock: &Clock,
+) -> Result<reqwest::Response, String> {
     let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(outer_config(clock).map_err(|e| causes(&e))?)
+        .tls_backend_preconfigured(tunnel_tls_config(clock).map_err(|e| error_chain(&e))?)
         .redirect(reqwest::redirect::Policy::none())
         // The connection inside has heartbeats.
         .tcp_keepalive(None)
         .build()
-        .map_err(|e| causes(&e))?;
+        .map_err(|e| error_chain(&e))?;
     let request = client
         .get(format!("{hub}/tunnel"))
         .header(CONNECTION, "upgrade")
@@ -58,16 +61,16 @@ pub(super) async fn request(hub: &HubAddress, clock: &Clock) -> Result<reqwest::
         .header(SEC_WEBSOCKET_VERSION, "13")
         .header(SEC_WEBSOCKET_KEY, STANDARD.encode(clock.random::<16>()));
     request.send().await.map_err(|error| {
-        let why = causes(&error.without_url());
+        let why = error_chain(&error.without_url());
         format!("{why}; check the URL's scheme and port, and HTTPS_PROXY")
     })
 }
 
-/// Takes the socket from the response to a [`request`].
+/// Takes the socket from the response to a [`request_tunnel`].
 pub(super) async fn upgrade(mut response: reqwest::Response) -> Result<reqwest::Upgraded, String> {
     let status = response.status();
     if status == StatusCode::SWITCHING_PROTOCOLS {
-        return response.upgrade().await.map_err(|e| causes(&e));
+        return response.upgrade().await.map_err(|e| error_chain(&e));
     }
     let body = response.chunk().await.ok().flatten().unwrap_or_default();
     let problem: serde_json::Value = serde_json::from_slice(&body).unwrap_or_default();
@@ -76,7 +79,7 @@ pub(super) async fn upgrade(mut response: reqwest::Response) -> Result<reqwest::
     Err(format!("it answered {status}: {}", printable(detail)))
 }
 
-fn causes(error: &dyn std::error::Error) -> String {
+fn error_chain(error: &dyn std::error::Error) -> String {
     let chain = std::iter::successors(Some(error), |error| error.source());
     printable(&chain.map(ToString::to_string).collect::<Vec<_>>().join(": "))
 }

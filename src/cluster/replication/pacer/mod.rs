@@ -181,7 +181,7 @@ impl Pacer {
 /// Whether the connection is alive.
 impl Pacer {
     /// This connection takes the place of another one to the same process.
-    pub(super) fn replaced(&mut self, old: &Self) {
+    pub(super) fn inherit_from(&mut self, old: &Self) {
         if old.first_summary != FirstSummary::Awaited {
             self.first_summary = FirstSummary::Inherited;
         }
@@ -198,7 +198,7 @@ impl Pacer {
     /// A [`Self::tick_interval`] has passed. `received` grows whenever something arrives.
     pub(super) fn tick(&mut self, received: u64, round_trip: Duration) -> Liveness {
         self.silence.tick(self.tick_interval(), received);
-        let liveness = self.judge_silence(round_trip);
+        let liveness = self.liveness_after(round_trip);
         if self.liveness >= Liveness::Silent && liveness < Liveness::Silent {
             // The peer's clock was forgotten in the meantime, and only a session measures it.
             self.request_session();
@@ -207,17 +207,17 @@ impl Pacer {
         liveness
     }
 
-    fn judge_silence(&self, round_trip: Duration) -> Liveness {
+    fn liveness_after(&self, round_trip: Duration) -> Liveness {
         let InitialState { heartbeat, is_dialed, .. } = self.initial;
         let tick = self.tick_interval();
         // One heartbeat and its acknowledgement serve both ends, so the dialer goes first.
         let due = if is_dialed { heartbeat.saturating_sub(tick) } else { heartbeat };
-        let patience = heartbeat + tick / 2 + 2 * round_trip;
+        let overdue_max = heartbeat + tick / 2 + 2 * round_trip;
         match self.silence.lasted {
             Duration::ZERO => Liveness::Heard,
             silence if silence < due => Liveness::Quiet,
-            silence if silence < patience => Liveness::Overdue,
-            silence if silence < CLOSED_AFTER_MIN.max(2 * patience) => Liveness::Silent,
+            silence if silence < overdue_max => Liveness::Overdue,
+            silence if silence < CLOSED_AFTER_MIN.max(2 * overdue_max) => Liveness::Silent,
             _ => Liveness::Lost,
         }
     }

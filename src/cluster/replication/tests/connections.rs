@@ -25,7 +25,7 @@ impl View {
     /// Adds a connection whose peer has not reported yet.
     fn open(&mut self, peer: Member, round_trip: Duration) -> Arc<PeerConnection> {
         let link = Arc::new(BrokenLink { peer, round_trip, closed: CancellationToken::new() });
-        let connection = Arc::new(self.shared.connection(link, true));
+        let connection = Arc::new(self.shared.new_connection(link, true));
         self.all.insert(connection.clone());
         connection
     }

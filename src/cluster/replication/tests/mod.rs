@@ -183,13 +183,13 @@ async fn an_outage_lasts_until_a_session_succeeds_or_the_member_is_gone() {
     let shared = Arc::new(replication(Arc::new(Hangs)).shared());
     let mut peers = Peers::new(shared.clone(), Arc::new(Hangs));
     let mut is_reported_while = |state| {
-        peers.follow(&[(member(2), state)]);
+        peers.on_members_changed(&[(member(2), state)]);
         shared.metrics.text().contains("kvs_peer_unreached{")
     };
-    shared.statuses.unreached(&member(2), "no answer", "unreachable");
+    shared.statuses.on_dial_failed(&member(2), "no answer", "unreachable");
     // If both nodes dial at once, the first connection may end before the second one arrives.
-    shared.statuses.show_connected(&Connected::from([(member(2).id, member(2))]));
-    shared.statuses.show_connected(&Connected::new());
+    shared.statuses.set_connected(&Connected::from([(member(2).id, member(2))]));
+    shared.statuses.set_connected(&Connected::new());
     assert!(is_reported_while(MemberState::Alive));
     assert!(!is_reported_while(MemberState::Stopped));
 }

@@ -16,7 +16,7 @@ use super::status_record::NEWER_TERMS;
 use super::{Forwarded, Hub, requests};
 use crate::lanes::LANES_PROTOCOL;
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
-use crate::site::{LinkError, clocks_parted, receive, send, stopping};
+use crate::site::{LinkError, clock_skew_reason, receive, send, shutdown_reason};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{HubAddress, Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
@@ -37,9 +37,9 @@ const STREAMS_MAX: usize = 8;
 type SiteLink = Arc<dyn Link<SitePeer>>;
 
 /// Closes a connection however its task ends.
-struct Closing(SiteLink);
+struct CloseOnDrop(SiteLink);
 
-impl Drop for Closing {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.0.close(Closed::Lost);
     }
@@ -55,21 +55,23 @@ impl Drop for Registration<'_> {
         // The site may have been heard since the last tick.
         let silence = connection.silence.lock().tick(Duration::ZERO, connection.link.received());
         let heard_at = hub.clock().now().minus(silence);
-        if hub.site_table().leave(connection) {
-            hub.change_status(&connection.site, |status| status.leave(connection.id, heard_at));
+        if hub.site_table().remove(connection) {
+            hub.change_status(&connection.site, |status| {
+                status.on_disconnect(connection.id, heard_at);
+            });
         }
     }
 }
 
 pub(super) async fn run(hub: Hub, link: SiteLink) {
-    let _closing = Closing(link.clone());
+    let _closing = CloseOnDrop(link.clone());
     let Ok((site, changed_at)) = hub.directory().authenticate(link.peer().key) else { return };
     let greeting = CancellationToken::new();
-    std::mem::replace(&mut hub.site_table().of(&site).greeting, greeting.clone()).cancel();
+    std::mem::replace(&mut hub.site_table().entry(&site).greeting, greeting.clone()).cancel();
     let greet = timeout(HELLO_WAIT, async {
         hub.load_status(&site).await;
         let Ok((StreamKind::System, mut stream)) = link.accept().await else { return None };
-        Some((hub.greet(&link, &mut stream, &site, changed_at).await, stream))
+        Some((hub.handshake(&link, &mut stream, &site, changed_at).await, stream))
     });
     let Some(Ok(Some((greeted, mut stream)))) = greeting.run_until_cancelled(greet).await else {
         return;
@@ -95,7 +97,7 @@ pub(super) async fn run(hub: Hub, link: SiteLink) {
         }
     });
     // The site's next connection cuts this short, so that it cannot pile them up.
-    let next = hub.site_table().of(&site).greeting.clone();
+    let next = hub.site_table().entry(&site).greeting.clone();
     next.run_until_cancelled(part).await;
 }
 
@@ -122,11 +124,11 @@ async fn serve(
             authorities: connection.authorities.clone(),
             changed_at,
         },
-        seen: connection.seen(hub),
-        progress: hub.site_table().of(site).incoming.large.progress(),
+        seen: connection.seen_runs(hub),
+        progress: hub.site_table().entry(site).incoming.large.progress(),
     };
-    let medium_progress = hub.site_table().of(site).incoming.medium.progress();
-    push_queue.announce(hub.is_cut_off(), &store.system_set().current());
+    let medium_progress = hub.site_table().entry(site).incoming.medium.progress();
+    push_queue.announce_state(hub.is_cut_off(), &store.system_set().current());
     let tell = async {
         if medium_progress.offset > 0 && connection.protocol >= LANES_PROTOCOL {
             send(stream, &HubMessage::MediumProgress(medium_progress)).await?;
@@ -176,7 +178,7 @@ async fn accept_streams(
 
 impl Hub {
     /// Reads the hello, and lets the site in.
-    async fn greet(
+    async fn handshake(
         &self,
         link: &SiteLink,
         stream: &mut Stream,
@@ -192,13 +194,13 @@ impl Hub {
                  speaks {PROTOCOLS}; {UPGRADE_ADVICE}",
                 self.0.node.me.software
             );
-            self.note_error(site, &why);
+            self.record_error(site, &why);
             return Err(CloseReason::Refused(why).into());
         };
         let hello: Hello = receive(stream).await?;
         let site_clock = (self.agree_on_time(hello.now)?, self.clock().instant());
-        self.check_useful(site, &hello, changed_at)?;
-        let next_welcome = self.site_table().of(site).next_welcome;
+        self.check_should_serve(site, &hello, changed_at)?;
+        let next_welcome = self.site_table().entry(site).next_welcome;
         if let Some(at) = next_welcome {
             sleep_until(at).await;
         }
@@ -219,7 +221,7 @@ impl Hub {
             ended: CancellationToken::new(),
             ending: Mutex::default(),
         };
-        Ok(self.enter(Arc::new(connection), software)?)
+        Ok(self.register(Arc::new(connection), software)?)
     }
 
     /// Returns the time that a site will go by, whose machine's clock shows `theirs`.
@@ -243,31 +245,33 @@ impl Hub {
     /// Fails unless the site's clock, which shows `theirs`, agrees with this member's.
     pub(super) fn check_clock(&self, theirs: Timestamp) -> Result<(), CloseReason> {
         let agrees = theirs.distance(self.clock().now()) <= self.0.node.settings.clock_drift_max;
-        if agrees { Ok(()) } else { Err(clocks_parted()) }
+        if agrees { Ok(()) } else { Err(clock_skew_reason()) }
     }
 
     /// Fails if the site knows better than this member, or has a hub that is no worse.
-    fn check_useful(
+    fn check_should_serve(
         &self,
         site: &Arc<SiteRecord>,
         hello: &Hello,
         changed_at: Timestamp,
     ) -> Result<(), CloseReason> {
-        if hello.has_hub && (self.is_cut_off() || self.site_table().of(site).connection.is_some()) {
+        if hello.has_hub
+            && (self.is_cut_off() || self.site_table().entry(site).connection.is_some())
+        {
             return Err(CloseReason::Refused("it is no better than the current hub".to_owned()));
         }
         // No new change could overtake one that a fast clock has timestamped before a restore.
         let fastest = self.clock().now().plus(self.0.node.settings.clock_drift_max);
         let latest = fastest.max(self.store().clocks().high_water());
         if hello.terms_changed_at > changed_at && hello.terms_changed_at <= latest {
-            self.catch_up();
-            self.note_error(site, NEWER_TERMS);
+            self.request_catch_up();
+            self.record_error(site, NEWER_TERMS);
             return Err(CloseReason::Refused(NEWER_TERMS.to_owned()));
         }
         Ok(())
     }
 
-    fn enter(
+    fn register(
         &self,
         connection: Arc<SiteConnection>,
         software: String,
@@ -280,23 +284,23 @@ impl Hub {
         }
         let mut site_table = self.site_table();
         if site_table.is_closed {
-            return Err(stopping());
+            return Err(shutdown_reason());
         }
-        let old = site_table.enter(&connection);
-        let entry = site_table.of(site);
+        let old = site_table.insert(&connection);
+        let entry = site_table.entry(site);
         entry.next_welcome = Some(self.clock().instant() + WELCOME_PAUSE);
         // A restart pushes out the old process too, but only a second machine comes back.
         let is_cloned = entry.displaced.take_if(|process| *process == hello.process).is_some();
         match old {
-            Some(old) if old.hello.process == hello.process => old.end(LinkError::Closed),
+            Some(old) if old.hello.process == hello.process => old.close_with(LinkError::Closed),
             Some(old) => {
                 entry.displaced = Some(old.hello.process);
-                old.end(CloseReason::Replaced.into());
+                old.close_with(CloseReason::Replaced.into());
             }
             None => {}
         }
         drop((site_table, directory));
-        self.note_arrival(&connection, software, is_cloned);
+        self.record_arrival(&connection, software, is_cloned);
         Ok(Registration(self, connection))
     }
 
@@ -306,14 +310,14 @@ impl Hub {
             LinkError::Peer(_) | LinkError::Closed | LinkError::Silent => None,
             LinkError::ClosedByHub(reason) => {
                 if let CloseReason::WrongClock(why) = &reason {
-                    self.note_error(site, why);
+                    self.record_error(site, why);
                 }
                 Some(reason)
             }
             LinkError::Malformed(_) => {
                 self.0.node.metrics.peer_refused.get_or_create(&[("reason", "malformed")]).inc();
                 let why = "the site has broken the protocol; if it may be stolen, remove it";
-                self.note_error(site, why);
+                self.record_error(site, why);
                 Some(CloseReason::Refused(why.to_owned()))
             }
             // The error itself may name a key that the site must not know.

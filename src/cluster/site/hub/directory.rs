@@ -257,7 +257,7 @@ impl Hub {
             if all.retired.contains_key(&site.key) || all.with_key(site.key).is_some() {
                 return Err(invalid("this public key has been used before; make a new one"));
             }
-            values.extend(old.as_deref().map(retirement));
+            values.extend(old.as_deref().map(retirement_entry));
         }
         self.write_directory(store, values).await?;
         Ok(old.is_none())
@@ -271,7 +271,7 @@ impl Hub {
         let _editing = self.0.editing.lock().await;
         let site = self.directory().get(name).cloned().ok_or(SiteError::NotFound)?;
         let removal = (key_in(REMOVED, site.number()), Some(site.name.clone().into()));
-        let mut values = vec![removal, retirement(&site)];
+        let mut values = vec![removal, retirement_entry(&site)];
         values.extend([SITES, UNDONE].map(|folder| (key_in(folder, name), None)));
         let statuses = self.read(move |hub| hub.status_keys(site.number())).await;
         let statuses = statuses.map_err(WriteError::from)?;
@@ -280,7 +280,10 @@ impl Hub {
     }
 
     /// Describes a change to the site that a concurrent one has undone.
-    pub(super) fn undone_change(&self, site: &SiteRecord) -> Result<Option<String>, StorageError> {
+    pub(super) fn describe_lost_change(
+        &self,
+        site: &SiteRecord,
+    ) -> Result<Option<String>, StorageError> {
         let lost = self.store().record_now(&key_in(UNDONE, &site.name))?;
         let lost = lost.and_then(|it| serde_json::from_slice::<SiteRecord>(&it.body).ok());
         let changes = lost.map(|lost| lost.changes_from(site)).filter(|it| !it.is_empty());
@@ -332,12 +335,12 @@ impl Hub {
         let site = {
             let mut directory = self.directory();
             let Some(name) = directory.update(self.store(), key, found) else { return };
-            self.end_changed(&directory, |site| site.name == name);
+            self.close_outdated(&directory, |site| site.name == name);
             directory.get(&name).cloned()
         };
         if let Some(site) = site {
             self.load_status(&site).await;
-            self.change_status(&site, Status::terms_changed);
+            self.change_status(&site, Status::on_terms_changed);
         }
     }
 
@@ -346,18 +349,22 @@ impl Hub {
         let loaded = self.store().blocking(Directory::load).await;
         let mut directory = self.directory();
         *directory = loaded;
-        self.end_changed(&directory, |_| true);
+        self.close_outdated(&directory, |_| true);
     }
 
-    fn end_changed(&self, directory: &Directory, may_have_changed: impl Fn(&SiteRecord) -> bool) {
+    fn close_outdated(
+        &self,
+        directory: &Directory,
+        may_have_changed: impl Fn(&SiteRecord) -> bool,
+    ) {
         for connection in self.site_table().connections() {
             if may_have_changed(&connection.site) && !directory.is_current(&connection.site) {
-                connection.end(CloseReason::Changed.into());
+                connection.close_with(CloseReason::Changed.into());
             }
         }
     }
 }
 
-fn retirement(site: &SiteRecord) -> (Key, Option<Bytes>) {
+fn retirement_entry(site: &SiteRecord) -> (Key, Option<Bytes>) {
     (key_in(RETIRED, site.key), Some(format!("{}/{}", site.name, site.number()).into()))
 }

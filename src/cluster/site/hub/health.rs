@@ -69,14 +69,14 @@ impl SiteView {
             format!(
                 "a follower's file was edited there; `kvs get {}` names it, and `kvs apply \
                  --restore` puts it back",
-                argument(report)
+                shell_argument(report)
             )
         });
         let rollbacks = self.warning_reports.iter().map(|report| {
             format!(
                 "a follower there could not roll back a bad change; `kvs get {}` says why, and what \
                  to do",
-                argument(report)
+                shell_argument(report)
             )
         });
         let warnings = warnings.into_iter().flatten().chain(rollbacks).chain(edits);
@@ -88,7 +88,7 @@ impl SiteView {
 /// Says what is wrong with the site of this `name`, and what to do about it.
 #[must_use]
 pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
-    let report = fault.report().map(argument).unwrap_or_default();
+    let report = fault.report().map(shell_argument).unwrap_or_default();
     match fault {
         SiteFault::DiskFailing => {
             "its disk is failing or not responding; check the device and the site's log".to_owned()
@@ -114,7 +114,7 @@ pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
 }
 
 /// Makes a command's last argument of a key that the site has chosen.
-fn argument(key: &Key) -> String {
+fn shell_argument(key: &Key) -> String {
     let end_of_options = if key.as_str().starts_with('-') { "-- " } else { "" };
     format!("{end_of_options}{}", quoted(key.as_str()))
 }

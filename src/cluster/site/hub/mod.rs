@@ -47,7 +47,7 @@ pub use status::{SiteState, SiteView};
 
 /// The limit on connections that are waiting for their task.
 const ARRIVALS_MAX: usize = 1024;
-/// How many threads read the store for sites at once. They take turns in order of arrival.
+/// How many threads read the store for sites at once. Sites are served in order of arrival.
 const READERS_MAX: usize = 2;
 /// The memory for large values that are arriving. Each site sends one at a time.
 const INCOMING_BYTES_MAX: usize = 128 << 20;
@@ -189,7 +189,7 @@ impl Hub {
 
     /// Asks the sites to move to other hubs, and gives them up to a second. Call this while the node
     /// still serves: a site cannot know what became of a write that raced with the shutdown.
-    pub async fn hand_over(self) {
+    pub async fn drain_sites(self) {
         self.site_table().is_closed = true;
         self.announce_hubs();
         self.site_table()
@@ -251,7 +251,7 @@ impl Hub {
 
     /// Returns for each other member whether `holds` is true of it. A name counts, not an id, because
     /// a member that has lost its disk comes back with a new id.
-    fn for_other_members(&self, holds: impl Fn(&PeerStatus) -> bool) -> Vec<bool> {
+    fn test_other_members(&self, holds: impl Fn(&PeerStatus) -> bool) -> Vec<bool> {
         let HubParts { members, peers, me, .. } = &self.0.node;
         let members = members.borrow().clone();
         let mut by_name = BTreeMap::<_, bool>::new();
@@ -263,7 +263,7 @@ impl Hub {
     }
 
     fn is_cut_off(&self) -> bool {
-        let reached = self.for_other_members(|peer| peer.reach == Reach::Reached);
+        let reached = self.test_other_members(|peer| peer.reach == Reach::Reached);
         !reached.is_empty() && !reached.contains(&true)
     }
 
@@ -278,13 +278,13 @@ impl Hub {
     }
 
     fn holds_for_all(&self, holds: impl Fn(&PeerStatus) -> bool) -> bool {
-        let each = self.for_other_members(holds);
+        let each = self.test_other_members(holds);
         // A member that has forgotten the others may have been cut off for weeks.
         if each.is_empty() { !self.store().clocks().has_had_peer() } else { !each.contains(&false) }
     }
 
     /// Asks for a session with every member, at most once in `sync.interval`.
-    fn catch_up(&self) {
+    fn request_catch_up(&self) {
         let now = self.clock().instant();
         let mut asked_at = self.0.asked_at.lock();
         if asked_at.is_none_or(|at| now >= at + self.0.node.settings.interval) {
@@ -293,7 +293,7 @@ impl Hub {
         }
     }
 
-    async fn follow_feed(&self, mut feed: FeedReader) -> Infallible {
+    async fn run_feed_dispatch(&self, mut feed: FeedReader) -> Infallible {
         loop {
             if let Ok(first) = feed.next().await {
                 let rest = std::iter::from_fn(|| feed.try_next()).take(FEED_ENTRIES_MAX);
@@ -320,7 +320,7 @@ impl Hub {
                 Cause::Client | Cause::Peer | Cause::ObservedRemove
                     if !self.0.node.settings.push =>
                 {
-                    connection.push_queue.note_gap();
+                    connection.push_queue.mark_gap();
                 }
                 Cause::Client | Cause::Peer => {
                     connection.push_queue.push(entry, self.clock().instant());
@@ -350,12 +350,12 @@ impl Hub {
             let is_cut_off = self.is_cut_off();
             let system = self.store().system_set().current();
             for connection in connections {
-                connection.push_queue.announce(is_cut_off, &system);
-                self.note_progress(&connection);
+                connection.push_queue.announce_state(is_cut_off, &system);
+                self.record_progress(&connection);
                 if let Err(unfit) = &fit {
-                    connection.end(unfit.clone().into());
+                    connection.close_with(unfit.clone().into());
                 } else if let Err(why) = connection.check(self, &authorities) {
-                    connection.end(why);
+                    connection.close_with(why);
                 }
             }
         }
@@ -392,13 +392,13 @@ impl HubRunner {
         let note_denials = async {
             while let Some((site, why)) = denials.recv().await {
                 hub.load_status(&site).await;
-                hub.note_error(&site, &why);
+                hub.record_error(&site, &why);
             }
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            never = hub.follow_feed(feed) => match never {},
+            never = hub.run_feed_dispatch(feed) => match never {},
             never = hub.watch_connections() => match never {},
             never = hub.run_status_writer() => match never {},
             () = accept => {}
@@ -418,7 +418,10 @@ mod tests {
     fn the_schema_is_pinned() {
         kvs_schema::Schema::default()
             .json::<super::status_record::Status>()
-            .value("tag of no revocations", super::push_queue::tag_of(&SystemSet::default()))
+            .value(
+                "tag of no revocations",
+                super::push_queue::revocations_tag(&SystemSet::default()),
+            )
             .check("hub");
     }
 }

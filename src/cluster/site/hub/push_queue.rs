@@ -130,16 +130,16 @@ impl PushQueue {
     }
 
     /// The site lacks something until it has had a complete session that begins after this call.
-    pub(super) fn note_gap(&self) {
+    pub(super) fn mark_gap(&self) {
         self.state.lock().gaps += 1;
     }
 
-    pub(super) fn note_comparison(&self) {
+    pub(super) fn on_comparison(&self) {
         let state = &mut *self.state.lock();
         state.gaps_compared.get_or_insert(state.gaps);
     }
 
-    pub(super) fn note_session_end(&self, is_complete: bool) {
+    pub(super) fn on_session_end(&self, is_complete: bool) {
         let mut state = self.state.lock();
         state.gaps_closed = state.gaps_compared.take().filter(|_| is_complete);
     }
@@ -157,7 +157,7 @@ impl PushQueue {
         state.ticks_pushing <= PUSHING_TICKS_MAX && !state.has_gap()
     }
 
-    fn note_in_flight(&self, is_in_flight: bool) {
+    fn set_in_flight(&self, is_in_flight: bool) {
         let mut state = self.state.lock();
         state.is_in_flight = is_in_flight;
         if !state.is_pushing() {
@@ -171,7 +171,7 @@ impl PushQueue {
     }
 
     /// Tells the site about these, if they have changed.
-    pub(super) fn announce(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
+    pub(super) fn announce_state(&self, is_cut_off: bool, system: &Arc<SystemSet>) {
         let mut state = self.state.lock();
         if state.is_cut_off != is_cut_off || !Arc::ptr_eq(&state.system, system) {
             state.is_cut_off = is_cut_off;
@@ -198,7 +198,7 @@ impl PushQueue {
         revocations: ShortId,
     ) -> Result<Infallible, LinkError> {
         let mut told = self.state.lock().system.clone();
-        if tag_of(&told) != revocations {
+        if revocations_tag(&told) != revocations {
             told = Arc::default();
         }
         let mut was_cut_off = false;
@@ -237,7 +237,7 @@ impl PushQueue {
                     self.state.lock().drop_backlog(clock.instant());
                 }
             }
-            self.note_in_flight(!in_flight.is_empty());
+            self.set_in_flight(!in_flight.is_empty());
             if self.state.lock().take_session_due() {
                 send(stream, &HubMessage::SessionDue).await?;
             }
@@ -269,7 +269,7 @@ impl PushQueue {
                 store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES }).await?
             {
                 if offer.body.is_none() && !is_touch {
-                    self.note_gap();
+                    self.mark_gap();
                 }
                 bytes += offer.size();
                 offers.push(offer);
@@ -279,7 +279,7 @@ impl PushQueue {
     }
 }
 
-pub(super) fn tag_of(system: &SystemSet) -> ShortId {
+pub(super) fn revocations_tag(system: &SystemSet) -> ShortId {
     let hash = blake3::hash(&wire::encode(&system.revoked()));
     hash.as_bytes().first_chunk().copied().unwrap_or_default()
 }
@@ -294,7 +294,7 @@ async fn send_revocations(
         system.since(told).revoked().into_iter().map(|(id, at)| (id.clone(), at)).collect();
     let mut frames = revoked.chunks(REVOKED_PER_FRAME);
     while let Some(frame) = frames.next() {
-        let tag = if frames.len() == 0 { tag_of(system) } else { ShortId::default() };
+        let tag = if frames.len() == 0 { revocations_tag(system) } else { ShortId::default() };
         send(stream, &HubMessage::Revoked(frame.to_vec(), tag)).await?;
     }
     Ok(())

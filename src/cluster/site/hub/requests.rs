@@ -29,8 +29,8 @@ const VALUE_BYTES_MAX: usize = (16 << 20) + (16 << 10);
 const UNBUDGETED_BYTES_MAX: usize = 128 << 10;
 /// How often a large value looks for memory while others have taken it all.
 const BUDGET_POLL: Duration = Duration::from_secs(1);
-/// The most ranges that are compared in one turn.
-const RANGES_PER_TURN: usize = 32;
+/// The most ranges that are compared in one batch.
+const RANGES_PER_BATCH: usize = 32;
 /// A site rests once it has kept a thread busy for this long.
 const BUSY_MAX: Duration = Duration::from_millis(20);
 /// What any request counts for, so that a flood of cheap ones rests too.
@@ -56,14 +56,14 @@ pub(super) async fn serve(
     let mut responder = Responder { hub, connection, stream, chunk_lane: None };
     loop {
         let request = receive(&mut responder.stream).await?;
-        rest(&mut *connection.busy.lock().await, REQUEST_COST).await;
+        throttle(&mut *connection.busy.lock().await, REQUEST_COST).await;
         // Boxed, because most streams are idle most of the time.
         Box::pin(responder.respond(request)).await?;
     }
 }
 
 /// A site rests for as long as it has worked, so it never gets more than half a thread.
-async fn rest(busy: &mut Duration, worked: Duration) {
+async fn throttle(busy: &mut Duration, worked: Duration) {
     *busy += worked;
     if *busy >= BUSY_MAX {
         sleep(std::mem::take(busy)).await;
@@ -87,7 +87,7 @@ impl Responder<'_> {
             }
             SiteRequest::Claim(runs) => HubResponse::Seen(self.accept_claim(runs).await?),
             SiteRequest::Finish { now, ending } => {
-                let floor = finish(self.hub, self.connection, now, ending).await?;
+                let floor = finish_session(self.hub, self.connection, now, ending).await?;
                 HubResponse::Finished(self.hub.clock().now(), floor)
             }
             SiteRequest::Health(mut faults) => {
@@ -113,13 +113,13 @@ impl Responder<'_> {
         send(&mut self.stream, &response).await
     }
 
-    /// Runs `work` on a blocking thread when it is this site's turn.
-    async fn in_turn<T: Send + 'static>(
+    /// Runs `work` on a blocking thread once this site has a permit.
+    async fn run_throttled<T: Send + 'static>(
         &mut self,
         work: impl FnOnce(&Store, &Share) -> T + Send + 'static,
     ) -> T {
         let mut busy = self.connection.busy.lock().await;
-        rest(&mut busy, Duration::ZERO).await;
+        throttle(&mut busy, Duration::ZERO).await;
         // The thread keeps the permit, since it goes on even if the site disconnects.
         let permit = self.hub.0.readers.clone().acquire_owned().await;
         let share = self.connection.share.clone();
@@ -140,7 +140,7 @@ impl Responder<'_> {
         let lane = Lane::in_protocol(self.connection.protocol, chunk.size as u64);
         self.chunk_lane = Some(lane);
         while !self.try_append(lane, chunk) {
-            if !self.hub.site_table().make_room() {
+            if !self.hub.site_table().evict_partial_value() {
                 sleep(BUDGET_POLL).await;
             }
         }
@@ -150,13 +150,13 @@ impl Responder<'_> {
     /// Returns `false` if the chunk begins a value for which there is no memory.
     fn try_append(&self, lane: Lane, chunk: &Chunk) -> bool {
         let mut site_table = self.hub.site_table();
-        let entry = site_table.of(&self.connection.site);
+        let entry = site_table.entry(&self.connection.site);
         if chunk.after.offset == 0 && lane == Lane::Large {
             entry.incoming.large = IncomingValue::default();
             entry.incoming_permit = None;
             if chunk.size > UNBUDGETED_BYTES_MAX {
                 entry.incoming_permit =
-                    crate::replication::reserve(&self.hub.0.incoming_budget, chunk.size);
+                    crate::replication::try_acquire(&self.hub.0.incoming_budget, chunk.size);
                 if entry.incoming_permit.is_none() {
                     return false;
                 }
@@ -172,13 +172,14 @@ impl Responder<'_> {
         let mut permit = None;
         if let (Some(lane), Some(offer)) = (self.chunk_lane.take(), offers.first_mut()) {
             let mut site_table = hub.site_table();
-            let entry = site_table.of(site);
+            let entry = site_table.entry(site);
             offer.body = std::mem::take(&mut entry.incoming[lane]).finish(&offer.header);
             permit = entry.incoming_permit.take_if(|_| lane == Lane::Large);
         }
         let check = || offers.iter().all(Offer::is_intact).then_some(offers);
         // Hashing a large value would block the runtime.
-        let checked = if permit.is_some() { self.in_turn(|_, _| check()).await } else { check() };
+        let checked =
+            if permit.is_some() { self.run_throttled(|_, _| check()).await } else { check() };
         let offers =
             checked.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
         let address = Some(link.peer().address.ip());
@@ -186,7 +187,7 @@ impl Responder<'_> {
         let store = hub.store().with_author(Arc::new(author));
         // The writer is shared with every client, so a site has only one job in it at a time.
         let mut busy = connection.busy.lock().await;
-        rest(&mut busy, Duration::ZERO).await;
+        throttle(&mut busy, Duration::ZERO).await;
         let began = hub.clock().instant();
         let results = store
             .hub()
@@ -198,12 +199,12 @@ impl Responder<'_> {
             matches!(it, PushResult::Postponed(_) | PushResult::AtCap | PushResult::Refused)
         }) {
             Some(PushResult::Postponed(why)) => {
-                hub.note_error(site, &format!("writes are waiting: {why}"));
+                hub.record_error(site, &format!("writes are waiting: {why}"));
             }
             // The gaps that other waiting writes leave are the likelier cause, and have their own cure.
             Some(PushResult::AtCap) if hub.has_error(site) => {}
-            Some(PushResult::AtCap) => hub.note_error(site, AT_CAP),
-            Some(_) => hub.note_error(
+            Some(PushResult::AtCap) => hub.record_error(site, AT_CAP),
+            Some(_) => hub.record_error(
                 site,
                 "the site has sent records that it may not write; if it may be stolen, remove it",
             ),
@@ -217,7 +218,7 @@ impl Responder<'_> {
         let mut busy = self.connection.busy.lock().await;
         *busy += REQUEST_COST * u32::try_from(claim.len()).unwrap_or_default();
         self.hub.store().hub().accept_claim(&self.connection.share, claim).await?;
-        Ok(self.connection.seen(self.hub))
+        Ok(self.connection.seen_runs(self.hub))
     }
 
     async fn compare(
@@ -227,13 +228,13 @@ impl Responder<'_> {
         if !ranges.iter().all(|(range, _)| self.connection.share.holds_all(range)) {
             return Err(LinkError::malformed("a range is outside the scope"));
         }
-        self.connection.push_queue.note_comparison();
+        self.connection.push_queue.on_comparison();
         let is_caught_up = self.connection.has_caught_up(self.hub);
         while !ranges.is_empty() {
-            let turn = self.in_turn(move |store, share| {
-                (compare_some(store, share, is_caught_up, &mut ranges), ranges)
+            let batch = self.run_throttled(move |store, share| {
+                (compare_batch(store, share, is_caught_up, &mut ranges), ranges)
             });
-            let (compared, rest) = turn.await;
+            let (compared, rest) = batch.await;
             ranges = rest;
             let compared = compared?;
             self.release(&compared.differences).await?;
@@ -265,7 +266,7 @@ impl Responder<'_> {
             let range = only(key.as_bytes());
             let holding = holding.clone();
             let bytes_max = if large_lane.is_some() { usize::MAX } else { MEDIUM_BYTES_MAX };
-            let read = self.in_turn(move |store, share| {
+            let read = self.run_throttled(move |store, share| {
                 store.hub().differences(
                     share,
                     is_caught_up,
@@ -282,13 +283,13 @@ impl Responder<'_> {
             let value =
                 held.and_then(|(header, body)| Some((chunks::hash_of(header), body.take()?)));
             // A thousand sites may fetch one value at once, so they share a copy.
-            let value = value.map(|(hash, body)| (hash, hub.0.outgoing.hold(hash, body)));
+            let value = value.map(|(hash, body)| (hash, hub.0.outgoing.hold_outgoing(hash, body)));
             self.release(&found).await?;
             match value {
                 Some((_, None)) => sleep(BUDGET_POLL).await,
                 Some((hash, Some(value))) => {
-                    for chunk in chunks::cut(hash, value.bytes.clone(), progress) {
-                        rest(&mut *connection.busy.lock().await, REQUEST_COST).await;
+                    for chunk in chunks::remaining_chunks(hash, value.bytes.clone(), progress) {
+                        throttle(&mut *connection.busy.lock().await, REQUEST_COST).await;
                         send(&mut self.stream, &HubResponse::Chunk(chunk)).await?;
                     }
                     return Ok(found.pop());
@@ -299,7 +300,7 @@ impl Responder<'_> {
     }
 }
 
-async fn finish(
+async fn finish_session(
     hub: &Hub,
     connection: &SiteConnection,
     now: Timestamp,
@@ -309,17 +310,17 @@ async fn finish(
     hub.check_clock(now)?;
     *connection.site_clock.lock() = (now, hub.clock().instant());
     if ending == SessionEnd::OutOfScope {
-        hub.note_error(site, &format!("{OUT_OF_SCOPE}. `kvs status` on the site names one"));
+        hub.record_error(site, &format!("{OUT_OF_SCOPE}. `kvs status` on the site names one"));
     }
     let is_complete = ending == SessionEnd::Complete;
-    connection.push_queue.note_session_end(is_complete);
+    connection.push_queue.on_session_end(is_complete);
     hub.change_status(site, |status| status.finish_session(is_complete, hub.clock().now()));
     let is_caught_up = connection.has_caught_up(hub);
     // One machine's floor would cover the other's unsent writes.
     let wants_floor =
-        hub.store().hub().needs_floor(site.number()) && !hub.may_run_twice(connection).await?;
+        hub.store().hub().needs_floor(site.number()) && !hub.may_be_cloned(connection).await?;
     if !is_caught_up && (wants_floor || !is_complete) {
-        hub.catch_up();
+        hub.request_catch_up();
     }
     Ok(match (wants_floor, is_caught_up) {
         (false, _) => Floor::Unwanted,
@@ -330,14 +331,14 @@ async fn finish(
 }
 
 /// Compares the first `ranges` until a frame is full, and removes what is done.
-fn compare_some(
+fn compare_batch(
     store: &Store,
     share: &Share,
     is_caught_up: bool,
     ranges: &mut VecDeque<(KeyRange, Inventory)>,
 ) -> Result<Compared, StorageError> {
     let mut compared = Compared::default();
-    while compared.differs.len() < RANGES_PER_TURN
+    while compared.differs.len() < RANGES_PER_BATCH
         && compared.differences.iter().map(Difference::size).sum::<usize>() < PART_BYTES / 2
         && let Some((range, inventory)) = ranges.front_mut()
     {

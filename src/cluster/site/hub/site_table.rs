@@ -16,7 +16,7 @@ use crate::lanes::PerLane;
 use crate::pacing::Silence;
 use crate::peer::{Link, SitePeer};
 use crate::site::chunks::IncomingValue;
-use crate::site::{LinkError, patience};
+use crate::site::{LinkError, idle_timeout};
 use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord};
 use kvs_core::proto::context::Run;
 use kvs_core::proto::site::{CloseReason, Hello};
@@ -47,7 +47,7 @@ pub(super) struct SiteConnection {
 }
 
 impl SiteConnection {
-    pub(super) fn end(&self, why: LinkError) {
+    pub(super) fn close_with(&self, why: LinkError) {
         self.ending.lock().get_or_insert(why);
         self.ended.cancel();
     }
@@ -63,7 +63,7 @@ impl SiteConnection {
     }
 
     /// The site's dots that the hub has seen. Leaving out the oldest only makes the site send more.
-    pub(super) fn seen(&self, hub: &Hub) -> Vec<Run> {
+    pub(super) fn seen_runs(&self, hub: &Hub) -> Vec<Run> {
         let mut runs: Vec<_> =
             hub.store().sessions().context().runs_of(self.site.number()).collect();
         runs.split_off(runs.len().saturating_sub(RUNS_MAX))
@@ -72,7 +72,7 @@ impl SiteConnection {
     /// Fails if the connection has to end. Call this once in each [`TICK`].
     pub(super) fn check(&self, hub: &Hub, authorities: &[CaHash]) -> Result<(), LinkError> {
         let silence = self.silence.lock().tick(TICK, self.link.received());
-        if silence > patience(self.hello.is_metered) + 4 * self.link.round_trip() {
+        if silence > idle_timeout(self.hello.is_metered) + 4 * self.link.round_trip() {
             return Err(LinkError::Silent);
         }
         if self.authorities != authorities {
@@ -118,7 +118,7 @@ pub(super) struct SiteTable {
 }
 
 impl SiteTable {
-    pub(super) fn of(&mut self, site: &SiteRecord) -> &mut SiteEntry {
+    pub(super) fn entry(&mut self, site: &SiteRecord) -> &mut SiteEntry {
         self.all.entry(site.number()).or_default()
     }
 
@@ -140,24 +140,28 @@ impl SiteTable {
     }
 
     /// Adds a connection, and returns the one that it replaces.
-    pub(super) fn enter(
+    pub(super) fn insert(
         &mut self,
         connection: &Arc<SiteConnection>,
     ) -> Option<Arc<SiteConnection>> {
-        let old = self.of(&connection.site).connection.clone();
+        let old = self.entry(&connection.site).connection.clone();
         if let Some(old) = &old {
-            self.leave(old);
+            self.remove(old);
         }
         for prefix in connection.prefixes() {
             self.by_prefix.entry(prefix).or_default().insert(connection.site.number());
         }
-        self.of(&connection.site).connection = Some(connection.clone());
+        self.entry(&connection.site).connection = Some(connection.clone());
         old
     }
 
     /// Removes a connection. Returns `false` if it has been replaced already.
-    pub(super) fn leave(&mut self, connection: &Arc<SiteConnection>) -> bool {
-        if self.of(&connection.site).connection.take_if(|it| Arc::ptr_eq(it, connection)).is_none()
+    pub(super) fn remove(&mut self, connection: &Arc<SiteConnection>) -> bool {
+        if self
+            .entry(&connection.site)
+            .connection
+            .take_if(|it| Arc::ptr_eq(it, connection))
+            .is_none()
         {
             return false;
         }
@@ -172,7 +176,7 @@ impl SiteTable {
     }
 
     /// Drops the least advanced value of a site that is away. Returns whether there was one.
-    pub(super) fn make_room(&mut self) -> bool {
+    pub(super) fn evict_partial_value(&mut self) -> bool {
         let away = self
             .all
             .values_mut()

@@ -13,7 +13,7 @@ use super::directory::key_in;
 use super::site_table::SiteConnection;
 use super::status_record::{Presence, Status};
 use super::{Hub, SiteError};
-use crate::site::patience;
+use crate::site::idle_timeout;
 use kvs_core::model::site::below;
 use kvs_core::model::{Key, Member, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::site::{CloseReason, HEALTH_PROTOCOL, Hello, SiteFault};
@@ -68,7 +68,7 @@ pub struct SiteView {
     pub warning_reports: Vec<Key>,
 }
 
-fn folder(site: SiteNumber) -> String {
+fn status_folder(site: SiteNumber) -> String {
     format!(".kvs/status/{site}")
 }
 
@@ -117,7 +117,7 @@ impl Hub {
         let is_rival = |other: Presence| {
             presence.is_some_and(|it| {
                 it.process != other.process
-                    && now.since(it.since) > patience(other.is_metered) * 3 / 2
+                    && now.since(it.since) > idle_timeout(other.is_metered) * 3 / 2
             })
         };
         let is_cloned = all
@@ -125,11 +125,11 @@ impl Hub {
             .any(|it| it.presence.is_some_and(is_rival) || it.cloned_key == Some(record.key));
         let judge =
             if presence.is_some() { latest } else { all.iter().max_by_key(|it| it.judged_at) };
-        let undone = self.undone_change(&record).map_err(WriteError::from)?;
+        let undone = self.describe_lost_change(&record).map_err(WriteError::from)?;
         let error = undone
             .or_else(|| is_cloned.then(|| CloseReason::Replaced.to_string()))
             .or_else(|| judge?.error.clone());
-        let connection = self.site_table().of(&record).connection.clone();
+        let connection = self.site_table().entry(&record).connection.clone();
         let is_up_to_date = presence.is_some_and(|presence| match connection {
             Some(connection) if connection.id == presence.connection => {
                 connection.push_queue.is_delivered()
@@ -163,7 +163,7 @@ impl Hub {
     ///
     /// # Errors
     /// Fails on a storage error.
-    pub async fn dependants(&self) -> Result<Vec<String>, SiteError> {
+    pub async fn dependent_sites(&self) -> Result<Vec<String>, SiteError> {
         let hub = self.clone();
         let find = move |_: &_| {
             let mut names = Vec::new();
@@ -213,7 +213,7 @@ impl Hub {
     }
 
     /// Whether a second machine has been found with the site's key, or seems to be at another hub.
-    pub(super) async fn may_run_twice(
+    pub(super) async fn may_be_cloned(
         &self,
         SiteConnection { site, hello, .. }: &SiteConnection,
     ) -> Result<bool, StorageError> {
@@ -230,7 +230,7 @@ impl Hub {
         for key in self.status_keys(site.number())? {
             all.extend(self.read_status(&key)?);
         }
-        if let Some(own) = self.site_table().of(site).status.clone() {
+        if let Some(own) = self.site_table().entry(site).status.clone() {
             all.retain(|it| it.hub != own.hub);
             all.push(own);
         }
@@ -252,7 +252,9 @@ impl Hub {
     }
 
     pub(super) fn status_keys(&self, site: SiteNumber) -> Result<Vec<Key>, StorageError> {
-        self.store().shared_ranges().find(&below(&folder(site)), usize::MAX, |key, _| Some(key))
+        self.store()
+            .shared_ranges()
+            .find(&below(&status_folder(site)), usize::MAX, |key, _| Some(key))
     }
 
     /// Returns the keys of what former members have written about a site that has since come here.
@@ -265,12 +267,14 @@ impl Hub {
             !is_listed(it) && it.heard_at < heard_at && it.cloned_key != Some(site.key)
         });
         Ok(obsolete
-            .filter_map(|it| Key::parse(&format!("{}/{}", folder(site.number()), it.hub)).ok())
+            .filter_map(|it| {
+                Key::parse(&format!("{}/{}", status_folder(site.number()), it.hub)).ok()
+            })
             .collect())
     }
 
     fn status_key(&self, site: &SiteRecord) -> Key {
-        key_in(&folder(site.number()), &self.0.node.me.name)
+        key_in(&status_folder(site.number()), &self.0.node.me.name)
     }
 
     fn read_status(&self, key: &Key) -> Result<Option<Status>, StorageError> {
@@ -279,20 +283,20 @@ impl Hub {
 
     /// Reads what this member has stored about a site, unless that is in memory already.
     pub(super) async fn load_status(&self, site: &SiteRecord) {
-        if self.site_table().of(site).status.is_some() {
+        if self.site_table().entry(site).status.is_some() {
             return;
         }
         let key = self.status_key(site);
         let stored = self.read(move |hub| hub.read_status(&key)).await.unwrap_or_default();
         let hub = self.0.node.me.name.clone();
         let status = Status { hub, presence: None, ..stored.unwrap_or_default() };
-        self.site_table().of(site).status.get_or_insert(status);
+        self.site_table().entry(site).status.get_or_insert(status);
     }
 
     /// Call [`Self::load_status`] first. Each connection begins with that.
     pub(super) fn change_status(&self, site: &Arc<SiteRecord>, change: impl FnOnce(&mut Status)) {
         let mut site_table = self.site_table();
-        let status = site_table.of(site).status.as_mut();
+        let status = site_table.entry(site).status.as_mut();
         let status = status.unwrap_or_else(|| unreachable!("the status has been loaded"));
         let old = status.clone();
         change(status);
@@ -302,7 +306,7 @@ impl Hub {
         }
     }
 
-    pub(super) fn note_arrival(
+    pub(super) fn record_arrival(
         &self,
         &SiteConnection { ref site, ref hello, id: connection, protocol, .. }: &SiteConnection,
         software: String,
@@ -312,7 +316,7 @@ impl Hub {
         let now = self.clock().now();
         let hub_started_at = self.0.node.me.started_at;
         if is_cloned {
-            self.note_error(site, &CloseReason::Replaced.to_string());
+            self.record_error(site, &CloseReason::Replaced.to_string());
         }
         self.change_status(site, |status| {
             status.presence =
@@ -332,17 +336,17 @@ impl Hub {
     }
 
     /// Tells the other members whether the site keeps up. Call this once in each tick.
-    pub(super) fn note_progress(&self, connection: &SiteConnection) {
+    pub(super) fn record_progress(&self, connection: &SiteConnection) {
         let keeps_up = connection.push_queue.keeps_up();
         self.change_status(&connection.site, |status| status.is_up_to_date = keeps_up);
     }
 
     pub(super) fn has_error(&self, site: &SiteRecord) -> bool {
-        self.site_table().of(site).status.as_ref().is_some_and(|it| it.error.is_some())
+        self.site_table().entry(site).status.as_ref().is_some_and(|it| it.error.is_some())
     }
 
     /// Shows an error in the list of sites and in the log.
-    pub(super) fn note_error(&self, site: &Arc<SiteRecord>, why: &str) {
+    pub(super) fn record_error(&self, site: &Arc<SiteRecord>, why: &str) {
         let now = self.clock().now();
         self.change_status(site, |status| {
             if status.error.as_deref() == Some(why) {
@@ -375,7 +379,7 @@ impl Hub {
             return Ok(());
         }
         let values = sites.values().map(|site| {
-            let json = serde_json::to_vec(&self.site_table().of(site).status).ok();
+            let json = serde_json::to_vec(&self.site_table().entry(site).status).ok();
             (self.status_key(site), json.map(Into::into))
         });
         let mut values: Vec<_> = values.collect();

@@ -53,7 +53,7 @@ pub(super) struct Presence {
 }
 
 impl Status {
-    pub(super) fn leave(&mut self, connection: u64, heard_at: Timestamp) {
+    pub(super) fn on_disconnect(&mut self, connection: u64, heard_at: Timestamp) {
         if self.presence.take_if(|it| it.connection == connection).is_some() {
             self.heard_at = self.heard_at.max(Some(heard_at));
         }
@@ -63,7 +63,7 @@ impl Status {
         self.faults = Some(faults);
     }
 
-    pub(super) fn terms_changed(&mut self) {
+    pub(super) fn on_terms_changed(&mut self) {
         self.error.take_if(|error| error == NEWER_TERMS);
     }
 

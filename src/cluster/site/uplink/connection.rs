@@ -13,12 +13,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Site;
-use super::pacer::{Liveness, Pacer, Setback, TICK};
+use super::pacer::{Liveness, Pacer, SyncError, TICK};
 use crate::lanes::{LANES_PROTOCOL, Lane, PerLane};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
 use crate::site::chunks::IncomingValue;
 use crate::site::queue::KeyQueue;
-use crate::site::{HANDOVER_WAIT, LinkError, clocks_parted, receive, send, stopping};
+use crate::site::{HANDOVER_WAIT, LinkError, clock_skew_reason, receive, send, shutdown_reason};
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
@@ -74,7 +74,7 @@ pub(super) struct Work {
     /// The site's dots that the hub is known to have seen. It may never have had their records.
     pub seen: CausalContext,
     /// Each waits for a session that has yet to begin.
-    pub orders: Vec<oneshot::Sender<SyncResult>>,
+    pub sync_waiters: Vec<oneshot::Sender<SyncResult>>,
     /// Whether a push has begun a download. The hub learns of its end only from a session.
     pub owes_session: bool,
     /// Whether the writes that the scope forbids become reports, instead of waiting.
@@ -106,7 +106,7 @@ impl Connection {
             downloads = Downloads { scope: scope.clone(), ..Downloads::default() };
         }
         for lane in Lane::ALL {
-            downloads.lacking[lane].rewind();
+            downloads.lacking[lane].requeue_in_flight();
         }
         if welcome.protocol < LANES_PROTOCOL {
             // This hub would refuse a stream for the medium lane. The next comparison finds its keys.
@@ -133,10 +133,10 @@ impl Connection {
         let site = &self.site;
         let store = self.site.store();
         let Welcome { protocol, name, id, terms, seen, .. } = &self.welcome;
-        self.take_hub_time(hello_at).await?;
-        store.sessions().open(self.hub_time()).await?.ok_or_else(clocks_parted)?;
+        self.adopt_hub_time(hello_at).await?;
+        store.sessions().open(self.hub_time()).await?.ok_or_else(clock_skew_reason)?;
         let seen: CausalContext = seen.iter().copied().collect();
-        self.learn_seen(seen.clone()).await?;
+        self.set_seen(seen.clone()).await?;
         store.site().accept_terms(site.0.join_hash, terms.clone(), seen).await?;
         let name = printable(name);
         let address = &self.link.peer().address;
@@ -146,7 +146,7 @@ impl Connection {
         state.terms = terms.clone();
         state.connection = Some(self.clone());
         // A wider scope may have keys that those writes changed.
-        state.shown = CausalContext::default();
+        state.synced_dots = CausalContext::default();
         let uplink = &mut state.uplink;
         uplink.hub = Some(name);
         uplink.hub_id = Some(*id);
@@ -157,13 +157,13 @@ impl Connection {
     }
 
     /// Follows the hub's clock, whose last reading answered a message that was sent at `asked_at`.
-    pub(super) async fn take_hub_time(&self, asked_at: Instant) -> Result<(), LinkError> {
+    pub(super) async fn adopt_hub_time(&self, asked_at: Instant) -> Result<(), LinkError> {
         let reading @ (_, at) = *self.hub_clock.lock();
         Ok(self.site.store().site().sync_to_hub_clock(reading, at - asked_at).await?)
     }
 
     /// Takes note of all the hub's runs of this site.
-    pub(super) async fn learn_seen(&self, seen: CausalContext) -> Result<(), LinkError> {
+    pub(super) async fn set_seen(&self, seen: CausalContext) -> Result<(), LinkError> {
         self.work().seen.unite(&seen);
         if self.site.store().site().advance_actor_past(seen).await? {
             return Ok(());
@@ -184,7 +184,7 @@ impl Connection {
         self.forwards.close();
         // The hub still finishes them after it has stopped waiting for its sites.
         let _ = timeout(2 * HANDOVER_WAIT + self.link.round_trip(), self.forwards.wait()).await;
-        stopping().into()
+        shutdown_reason().into()
     }
 
     pub(super) fn close(&self) {
@@ -199,23 +199,23 @@ impl Connection {
     }
 
     fn hub_time(&self) -> Timestamp {
-        let (shown, at) = *self.hub_clock.lock();
-        shown.plus(self.site.clock().instant() - at)
+        let (reading, at) = *self.hub_clock.lock();
+        reading.plus(self.site.clock().instant() - at)
     }
 
-    /// Use [`Self::change`] instead if another stream may be waiting for the change.
+    /// Use [`Self::update_work`] instead if another stream may be waiting for the change.
     pub(super) fn work(&self) -> MutexGuard<'_, Work> {
         self.work.lock()
     }
 
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Work) -> T) -> T {
+    pub(super) fn update_work<T>(&self, change: impl FnOnce(&mut Work) -> T) -> T {
         let result = change(&mut self.work());
         self.changed.notify_waiters();
         result
     }
 
     /// Waits until `holds`. Cancel-safe.
-    pub(super) async fn until(&self, holds: impl Fn(&Work) -> bool) {
+    pub(super) async fn wait_until(&self, holds: impl Fn(&Work) -> bool) {
         loop {
             let changed = self.changed.notified();
             if holds(&self.work()) {
@@ -233,23 +233,23 @@ impl Connection {
     }
 
     pub(super) fn expect_answer(&self) {
-        self.work().pacer.sent(self.link.received());
+        self.work().pacer.on_sent(self.link.received());
     }
 
     /// Asks for heartbeats while nothing arrives, and fails when it is time to give up.
-    pub(super) async fn watch(&self) -> Result<Infallible, LinkError> {
+    pub(super) async fn watch_liveness(&self) -> Result<Infallible, LinkError> {
         let Self { site, link, .. } = self;
         let mut has_stepped = false;
         loop {
             site.clock().tick(TICK).await;
             if !site.store().clocks().accepts_push(self.hub_time()) {
-                return Err(clocks_parted().into());
+                return Err(clock_skew_reason().into());
             }
             // The machine may have been paused, or set wrong. A session ends with the hub's time.
             let was_noticed =
                 std::mem::replace(&mut has_stepped, site.store().site().has_machine_stepped());
             if has_stepped && !was_noticed {
-                self.change(|work| work.pacer.request_session());
+                self.update_work(|work| work.pacer.request_session());
             }
             let was_silent = self.work().pacer.is_silent();
             if !was_silent {
@@ -270,7 +270,7 @@ impl Connection {
 
     /// Applies the hub's decisions, and queues what follows from them. If they were `compared`, and
     /// not merely pushed, a newer record on the site means that the hub lacks it.
-    pub(super) async fn follow(
+    pub(super) async fn merge_from_hub(
         &self,
         differences: Vec<Difference>,
         compared: bool,
@@ -283,22 +283,22 @@ impl Connection {
             checked.await.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
         let followed = store.site().apply_differences(&self.share, differences).await?;
         self.count_records("received", count);
-        self.change(|work| {
+        self.update_work(|work| {
             work.traffic.records_received += count;
             work.owes_session |= !compared && !followed.lacking.is_empty();
             for (key, size) in followed.lacking {
                 work.downloads.lacking[self.lane(size)].push(key);
             }
             if followed.is_full {
-                work.pacer.set_back(Setback::DiskFull);
+                work.pacer.on_error(SyncError::DiskFull);
             }
             if compared {
                 work.to_push.extend(followed.newer);
                 if let Some(key) = followed.waiting {
-                    work.pacer.set_back(Setback::OutOfScope(key));
+                    work.pacer.on_error(SyncError::OutOfScope(key));
                 }
                 if followed.hub_lacks_record {
-                    work.pacer.set_back(Setback::HubBehind);
+                    work.pacer.on_error(SyncError::HubBehind);
                 }
             }
         });

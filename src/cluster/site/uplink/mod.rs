@@ -120,7 +120,7 @@ struct State {
     revocations: ShortId,
     /// Other nodes' writes that clients are waiting for, and those that the site is known to show.
     awaited: Vec<Run>,
-    shown: CausalContext,
+    synced_dots: CausalContext,
 }
 
 /// A stream for a request that the hub runs.
@@ -175,10 +175,10 @@ impl Site {
     /// # Errors
     /// Fails if the site is not connected, or the connection ends.
     pub async fn sync(&self) -> Result<SyncResult, String> {
-        let (order, report) = oneshot::channel();
-        self.connection()?.change(|work| {
-            work.orders.retain(|order| !order.is_closed());
-            work.orders.push(order);
+        let (waiter, report) = oneshot::channel();
+        self.connection()?.update_work(|work| {
+            work.sync_waiters.retain(|waiter| !waiter.is_closed());
+            work.sync_waiters.push(waiter);
         });
         report.await.map_err(|_| "the connection to the hub was lost".to_owned())
     }
@@ -187,7 +187,7 @@ impl Site {
     #[must_use]
     pub fn has_seen(&self, runs: &[Run]) -> bool {
         runs.iter().all(|run| {
-            self.store().site().has_written_as(run.0.actor) || self.state().shown.covers(*run)
+            self.store().site().has_written_as(run.0.actor) || self.state().synced_dots.covers(*run)
         })
     }
 
@@ -207,7 +207,7 @@ impl Site {
     ///
     /// # Errors
     /// Fails if the site is not connected. Nothing has been sent then.
-    pub async fn forward(&self) -> Result<HubStream, String> {
+    pub async fn open_forward_stream(&self) -> Result<HubStream, String> {
         let (connection, in_progress) = loop {
             match self.connection() {
                 Ok(connection) => {
@@ -228,9 +228,9 @@ impl Site {
     }
 
     /// Notes whether the hub has missed the quorum for a request. If so, the site tries another.
-    pub fn note_quorum(&self, has_missed: bool) {
+    pub fn set_missed_quorum(&self, has_missed: bool) {
         if let Ok(connection) = self.connection() {
-            connection.change(|work| work.pacer.set_missed_quorum(has_missed));
+            connection.update_work(|work| work.pacer.set_missed_quorum(has_missed));
         }
     }
 
@@ -279,13 +279,13 @@ impl Site {
         let mut found = None;
         let mut downloads = Downloads::default();
         loop {
-            let (link, greeting) = search.welcomed(found.take()).await;
+            let (link, greeting) = search.connect(found.take()).await;
             let Greeting { stream: mut message, welcome, uploaded, hello_at } = greeting;
             let connection =
                 Arc::new(Connection::new(self.clone(), link, welcome, uploaded, downloads));
-            let closing = Closing(&connection);
+            let closing = CloseOnDrop(&connection);
             let leave = async {
-                let better = search.better(&connection).await;
+                let better = search.await_better_hub(&connection).await;
                 if !connection.work().pacer.is_silent() {
                     // Otherwise the requests that this hub is running would have unknown outcomes.
                     connection.drain().await;
@@ -294,7 +294,9 @@ impl Site {
             };
             tokio::select! {
                 biased;
-                Err(error) = use_connection(&connection, &mut message, hello_at) => search.ended(&connection, &error),
+                Err(error) = run_connection(&connection, &mut message, hello_at) => {
+                    search.on_closed(&connection, &error);
+                }
                 better = leave => found = Some(better),
             }
             drop(closing);
@@ -306,15 +308,15 @@ impl Site {
 }
 
 /// Ends a connection, also when the runner is dropped.
-struct Closing<'a>(&'a Connection);
+struct CloseOnDrop<'a>(&'a Connection);
 
-impl Drop for Closing<'_> {
+impl Drop for CloseOnDrop<'_> {
     fn drop(&mut self) {
         self.0.close();
     }
 }
 
-async fn use_connection(
+async fn run_connection(
     connection: &Arc<Connection>,
     message: &mut Stream,
     hello_at: Instant,
@@ -325,7 +327,7 @@ async fn use_connection(
         biased;
         // If this fails, so does the rest, and that knows why.
         Ok(never) = &mut reporting => match never {},
-        Err(error) = sync_over(connection, message, hello_at) => error,
+        Err(error) = run_sync(connection, message, hello_at) => error,
     };
     if matches!(error, LinkError::Write(_)) {
         // A site whose storage fails never gets any further, and the hub has to learn why.
@@ -350,7 +352,7 @@ async fn report_faults(connection: &Connection) -> Result<Infallible, LinkError>
     }
 }
 
-async fn sync_over(
+async fn run_sync(
     connection: &Arc<Connection>,
     message: &mut Stream,
     hello_at: Instant,
@@ -365,11 +367,11 @@ async fn sync_over(
         session::run_anti_entropy(connection),
         try_join_all(Lane::ALL.map(|lane| receive::run_pull(connection, lane))),
     ));
-    let mut listening = Box::pin(receive::listen(connection, message));
+    let mut listening = Box::pin(receive::receive_messages(connection, message));
     let error = tokio::select! {
         biased;
         failed = &mut listening => return failed,
-        failed = connection.watch() => return failed,
+        failed = connection.watch_liveness() => return failed,
         Err(error) = requests => error,
     };
     if matches!(error, LinkError::Peer(_) | LinkError::Closed)

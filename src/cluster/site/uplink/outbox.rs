@@ -5,7 +5,7 @@
 //! outbox.
 
 use super::connection::Connection;
-use super::pacer::Setback;
+use super::pacer::SyncError;
 use super::session::Session;
 use crate::lanes::Lane;
 use crate::site::{LinkError, chunks};
@@ -27,7 +27,7 @@ impl Session<'_> {
         for OutboxBatch { records, gaps } in connection.site.store().blocking(read).await? {
             if !unclaimed.is_empty() {
                 let watermark = connection.work().to_push.watermark();
-                connection.until(|work| work.to_push.has_finished(watermark)).await;
+                connection.wait_until(|work| work.to_push.has_finished(watermark)).await;
                 self.claim(unclaimed).await?;
             }
             unclaimed = gaps;
@@ -41,7 +41,7 @@ impl Session<'_> {
     async fn queue(&mut self, dot: Dot, key: Key) -> Result<(), StorageError> {
         let share = &self.connection.share;
         let begun_in = self.lane_of_begun_upload(&key).await?;
-        self.connection.change(|work| {
+        self.connection.update_work(|work| {
             if share.owns(dot.actor) && share.may_write(&key) {
                 begun_in.map_or(&mut work.to_push, |lane| &mut work.to_upload[lane]).push(key);
             } else if share.holds(&key) && (work.seen.contains(dot) || work.pacer.was_complete()) {
@@ -75,20 +75,20 @@ impl Session<'_> {
         // No hub will ever take the dots of a former id, so those are done with.
         let own = Run::from(connection.share.number()).into();
         let taken = claimed.without(&claimed.intersection(&own).without(&seen));
-        connection.change(|work| {
+        connection.update_work(|work| {
             if taken != claimed {
-                work.pacer.set_back(Setback::AtCap);
+                work.pacer.on_error(SyncError::AtCap);
             }
             if !taken.is_empty() {
-                work.pacer.progressed();
+                work.pacer.on_progress();
             }
         });
         connection.site.store().site().mark_sent(taken).await?;
-        connection.learn_seen(seen).await
+        connection.set_seen(seen).await
     }
 
     /// Turns the site's writes into reports if it may not make them, and the hub has not seen them.
-    pub(super) async fn give_up_forbidden(&mut self) -> Result<(), LinkError> {
+    pub(super) async fn report_forbidden_writes(&mut self) -> Result<(), LinkError> {
         let connection = self.connection;
         for range in connection.share.writable_ranges().gaps(&ALL_KEYS).collect::<Vec<_>>() {
             let (share, seen) = (connection.share.clone(), connection.work().seen.clone());
@@ -98,7 +98,7 @@ impl Session<'_> {
                 })
             });
             if !connection.site.store().site().abandon_writes(found.await?).await? {
-                connection.change(|work| work.pacer.set_back(Setback::DiskFull));
+                connection.update_work(|work| work.pacer.on_error(SyncError::DiskFull));
             }
         }
         Ok(())
@@ -106,7 +106,7 @@ impl Session<'_> {
 
     /// Drops the records that the site may no longer read. Its own writes wait for a wider scope,
     /// unless the hub has seen them.
-    pub(super) async fn drop_unshared(&mut self) -> Result<(), LinkError> {
+    pub(super) async fn drop_out_of_scope(&mut self) -> Result<(), LinkError> {
         let Connection { site, share, .. } = self.connection;
         let unshared: Vec<_> = share.ranges.gaps(&ALL_KEYS).collect();
         for mut rest in unshared {
@@ -139,10 +139,10 @@ impl Session<'_> {
             let why = if seen.contains(dot) { Removal::Seen } else { Removal::NeverSeen };
             match why {
                 Removal::NeverSeen if share.owns(dot.actor) => {
-                    connection.change(|work| work.pacer.set_back(Setback::OutOfScope(key)));
+                    connection.update_work(|work| work.pacer.on_error(SyncError::OutOfScope(key)));
                 }
                 Removal::NeverSeen if !is_caught_up => {
-                    connection.change(|work| work.pacer.set_back(Setback::HubBehind));
+                    connection.update_work(|work| work.pacer.on_error(SyncError::HubBehind));
                 }
                 _ => dropped.push(Difference { key, goes: Some((dot, why)), held: None }),
             }

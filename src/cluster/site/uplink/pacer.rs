@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use crate::pacing::{Backoff, Silence};
-use crate::site::{AT_CAP, OUT_OF_SCOPE, heartbeat, patience};
+use crate::site::{AT_CAP, OUT_OF_SCOPE, heartbeat_interval, idle_timeout};
 use kvs_core::model::Key;
 use kvs_core::proto::site::{Floor, SessionEnd};
 use kvs_runtime::config::SyncConfig;
@@ -23,7 +23,7 @@ pub(super) const TICK: Duration = Duration::from_millis(500);
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
 /// While all is well, a site has one session in this many sync intervals.
 const IDLE_INTERVALS: u32 = 6;
-/// The time between those on a metered link. It is also the longest pause after a setback.
+/// The time between those on a metered link. It is also the longest pause after an error.
 const METERED_IDLE: Duration = Duration::from_secs(900);
 
 /// What a tick calls for.
@@ -39,7 +39,7 @@ pub(super) enum Liveness {
 
 /// Why the site and its hub will still differ after the present session.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Setback {
+pub(super) enum SyncError {
     #[error("this site's disk is full")]
     DiskFull,
     #[error("the hub is behind this site's last one")]
@@ -56,7 +56,7 @@ pub(super) enum Setback {
 /// How things have gone since the latest session began.
 #[derive(Clone, Default)]
 pub(super) struct Outcome {
-    pub setback: Option<Setback>,
+    pub sync_error: Option<SyncError>,
     /// Whether some record of the hub's has not been stored.
     pub has_missed: bool,
     /// The size of the smallest value that the hub has postponed.
@@ -68,13 +68,13 @@ pub(super) struct Outcome {
 
 impl Outcome {
     pub(super) fn is_complete(&self) -> bool {
-        self.setback.is_none() && !self.has_missed
+        self.sync_error.is_none() && !self.has_missed
     }
 
-    pub(super) fn ending(&self) -> SessionEnd {
-        match self.setback {
+    pub(super) fn session_end(&self) -> SessionEnd {
+        match self.sync_error {
             _ if self.is_complete() => SessionEnd::Complete,
-            Some(Setback::OutOfScope(_)) => SessionEnd::OutOfScope,
+            Some(SyncError::OutOfScope(_)) => SessionEnd::OutOfScope,
             _ => SessionEnd::Incomplete,
         }
     }
@@ -120,7 +120,7 @@ impl Pacer {
             (true, false) => settings.interval * IDLE_INTERVALS,
             (true, true) => METERED_IDLE,
         };
-        let heartbeat = heartbeat(settings.metered);
+        let heartbeat = heartbeat_interval(settings.metered);
         Self { heartbeat, idle, retry_min: settings.interval / 2, ..Self::default() }
     }
 }
@@ -128,7 +128,7 @@ impl Pacer {
 /// Whether the hub is worth staying with.
 impl Pacer {
     /// The site has sent something. `received` is as in [`Self::tick`].
-    pub(super) fn sent(&mut self, received: u64) {
+    pub(super) fn on_sent(&mut self, received: u64) {
         self.received_at_send = Some(received);
     }
 
@@ -146,7 +146,7 @@ impl Pacer {
         self.is_silent = overdue > ANSWER_WAIT;
         if silence.is_zero() {
             Liveness::Heard
-        } else if overdue > patience(false) {
+        } else if overdue > idle_timeout(false) {
             Liveness::Lost
         } else if silence >= self.heartbeat && !expects_answer {
             Liveness::HeartbeatDue
@@ -224,7 +224,7 @@ impl Pacer {
         self.idle
     }
 
-    /// Whether the last session was complete, and there has been no setback since.
+    /// Whether the last session was complete, and there has been no error since.
     pub(super) fn was_complete(&self) -> bool {
         self.synced.is_some()
     }
@@ -240,12 +240,12 @@ impl Pacer {
         self.outcome.clone()
     }
 
-    pub(super) fn set_back(&mut self, setback: Setback) {
-        self.outcome.has_missed |= setback == Setback::DiskFull;
-        self.hub_lacks_record |= setback == Setback::HubBehind;
-        // The cap is often only a result of the other setback.
-        if setback != Setback::AtCap || self.outcome.setback.is_none() {
-            self.outcome.setback = Some(setback);
+    pub(super) fn on_error(&mut self, sync_error: SyncError) {
+        self.outcome.has_missed |= sync_error == SyncError::DiskFull;
+        self.hub_lacks_record |= sync_error == SyncError::HubBehind;
+        // The cap is often only a result of the other error.
+        if sync_error != SyncError::AtCap || self.outcome.sync_error.is_none() {
+            self.outcome.sync_error = Some(sync_error);
         }
         // One session shows the problem at once. Later ones try again after a pause.
         if self.synced.take().is_some() {
@@ -262,13 +262,13 @@ impl Pacer {
         // Deletes are always worth sending.
         let size = size.max(1);
         self.outcome.postponed_size = Some(self.outcome.postponed_size.unwrap_or(size).min(size));
-        self.set_back(Setback::Waiting(why));
+        self.on_error(SyncError::Waiting(why));
     }
 
     /// The hub has postponed a record because its dot would add a run.
     pub(super) fn cap_reached(&mut self) {
         self.outcome.is_at_cap = true;
-        self.set_back(Setback::AtCap);
+        self.on_error(SyncError::AtCap);
     }
 
     /// Without this, a site at its quota or cap would send all of its values in every session.
@@ -278,13 +278,13 @@ impl Pacer {
     }
 
     /// The hub has taken a claim or a part of the backlog.
-    pub(super) fn progressed(&mut self) {
+    pub(super) fn on_progress(&mut self) {
         self.outcome.has_progressed = true;
     }
 
     /// The hub may now have room for the writes that are waiting.
-    pub(super) fn room_made(&mut self) {
-        if self.outcome.setback.is_some() {
+    pub(super) fn on_room_freed(&mut self) {
+        if self.outcome.sync_error.is_some() {
             self.request_session();
         }
     }
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lasting_setback_is_shown_at_once_and_then_retried_ever_more_rarely() {
+    fn a_lasting_error_is_shown_at_once_and_then_retried_ever_more_rarely() {
         let pacer = &mut pacer(false);
         let postpone = |pacer: &mut Pacer| pacer.value_postponed(100, "quota".to_owned());
         assert_eq!(session(pacer, |_| {}), 24);
@@ -334,7 +334,7 @@ mod tests {
         assert_eq!([(); 6].map(|()| session(pacer, postpone)), [2, 4, 8, 16, 24, 24]);
         assert!(!pacer.is_session_due());
         assert_eq!([99, 100].map(|size| pacer.is_worth_sending(size, true)), [true, false]);
-        pacer.room_made();
+        pacer.on_room_freed();
         assert!(pacer.is_session_due());
         session(pacer, |pacer| assert!(pacer.is_worth_sending(100, true)));
         assert_eq!(session(pacer, postpone), 2);
@@ -362,7 +362,7 @@ mod tests {
             assert_eq!(ticks(pacer, Liveness::Quiet), quiet_ticks);
             assert_eq!(ticks(pacer, Liveness::HeartbeatDue), 100);
             assert!(!pacer.is_silent());
-            pacer.sent(1);
+            pacer.on_sent(1);
             assert_eq!(ticks(pacer, Liveness::Quiet), 32);
             assert_eq!((pacer.tick(1, Duration::ZERO), pacer.is_silent()), (Liveness::Lost, true));
             assert_eq!(

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 
 use super::connection::{Connection, Requests, Work};
-use super::pacer::Setback;
+use super::pacer::SyncError;
 use crate::lanes::Lane;
 use crate::pacing::LatestWrites;
 use crate::peer::printable;
@@ -61,13 +61,13 @@ pub(super) async fn run_push(
         let first = tokio::select! {
             biased;
             response = pusher.requests.receive() => {
-                pusher.acknowledged(response?).await?;
+                pusher.on_ack(response?).await?;
                 continue;
             }
             first = feed.next(), if has_room => first,
         };
         let Ok(first) = first else {
-            connection.change(|work| work.pacer.request_session());
+            connection.update_work(|work| work.pacer.request_session());
             continue;
         };
         let mut chosen = Vec::new();
@@ -94,7 +94,7 @@ pub(super) async fn run_push(
         }
         let mut offers = Vec::new();
         for entry in latest.into_iter().map(|(entry, _)| entry).chain(chosen) {
-            offers.extend(pushed(connection, &entry).await?);
+            offers.extend(offer_for(connection, &entry).await?);
         }
         pusher.send(offers).await?;
     }
@@ -102,14 +102,17 @@ pub(super) async fn run_push(
 
 /// The backlog skips the writes that are replaced meanwhile, and a session accounts for them.
 fn add_to_backlog(connection: &Connection, key: &Key) {
-    connection.change(|work| {
+    connection.update_work(|work| {
         work.to_push.push(key.clone());
         work.pacer.request_session();
     });
 }
 
 /// Returns what to push for a write, if anything.
-async fn pushed(connection: &Connection, entry: &FeedEntry) -> Result<Option<Offer>, StorageError> {
+async fn offer_for(
+    connection: &Connection,
+    entry: &FeedEntry,
+) -> Result<Option<Offer>, StorageError> {
     let FeedEntry { key, header, body, is_touch, .. } = entry;
     let Connection { site, share, .. } = connection;
     let body = body.clone().filter(|body| !is_touch && body.len() <= PART_BYTES);
@@ -133,10 +136,10 @@ pub(super) async fn run_backlog(
         tokio::select! {
             biased;
             response = pusher.requests.receive() => {
-                pusher.acknowledged(response?).await?;
+                pusher.on_ack(response?).await?;
                 continue;
             }
-            () = connection.until(|work| backlog.is_ready(work)), if has_room => {}
+            () = connection.wait_until(|work| backlog.is_ready(work)), if has_room => {}
         }
         let mut offers = Vec::new();
         let mut bytes = 0;
@@ -153,7 +156,7 @@ pub(super) async fn run_backlog(
                 } else {
                     Progress::default()
                 };
-                for chunk in chunks::cut(hash, value.unwrap_or_default(), has) {
+                for chunk in chunks::remaining_chunks(hash, value.unwrap_or_default(), has) {
                     pusher.requests.send(&SiteRequest::Chunk(chunk)).await?;
                 }
                 bytes = frame_bytes;
@@ -171,7 +174,7 @@ async fn next_offer(
     backlog: Backlog,
 ) -> Result<Option<Offer>, StorageError> {
     let store = connection.site.store();
-    while let Some(key) = connection.change(|work| backlog.queue(work).take()) {
+    while let Some(key) = connection.update_work(|work| backlog.queue(work).take()) {
         let value_bytes_max = if backlog == Backlog::Records { PART_BYTES } else { usize::MAX };
         if let Some(offer) = store.shared_ranges().offer(key.clone(), value_bytes_max).await?
             && connection.share.may_push(&key, &offer.header)
@@ -184,7 +187,7 @@ async fn next_offer(
             // The value was replaced, and its chunks would now mix with those of the other lane.
             add_to_backlog(connection, &key);
         }
-        connection.change(|work| backlog.queue(work).finish(&key));
+        connection.update_work(|work| backlog.queue(work).finish(&key));
     }
     Ok(None)
 }
@@ -230,7 +233,7 @@ impl<'a> Pusher<'a> {
         self.requests.send(&SiteRequest::Push(offers)).await
     }
 
-    async fn acknowledged(&mut self, response: HubResponse) -> Result<(), LinkError> {
+    async fn on_ack(&mut self, response: HubResponse) -> Result<(), LinkError> {
         let connection = self.connection;
         let backlog = self.backlog;
         let (records, bytes) = self.in_flight.pop_front().ok_or_else(LinkError::unexpected)?;
@@ -254,11 +257,11 @@ impl<'a> Pusher<'a> {
         }
         connection.site.store().site().mark_sent(held).await?;
         connection.count_records("sent", sent.count());
-        connection.change(|work| {
+        connection.update_work(|work| {
             work.pushed.unite(&sent);
             work.seen.unite(&sent);
             if backlog.is_some() && results.contains(&PushResult::Held) {
-                work.pacer.progressed();
+                work.pacer.on_progress();
             }
             work.traffic.records_sent += sent.count();
             for ((key, header), result) in records.into_iter().zip(results) {
@@ -266,7 +269,7 @@ impl<'a> Pusher<'a> {
                     backlog.queue(work).finish(&key);
                 }
                 let lane = connection.lane(header.content.size());
-                note(work, backlog, (key, &header, lane), result);
+                on_push_result(work, backlog, (key, &header, lane), result);
             }
         });
         Ok(())
@@ -274,26 +277,26 @@ impl<'a> Pusher<'a> {
 }
 
 /// Queues what follows from the hub's answer about one record.
-fn note(
+fn on_push_result(
     work: &mut Work,
     backlog: Option<Backlog>,
     (key, header, lane): (Key, &Header, Lane),
     result: PushResult,
 ) {
-    let waiting = |why: &str| Setback::Waiting(why.to_owned());
+    let waiting = |why: &str| SyncError::Waiting(why.to_owned());
     match result {
-        PushResult::Held if header.content == Content::Tombstone => work.pacer.room_made(),
+        PushResult::Held if header.content == Content::Tombstone => work.pacer.on_room_freed(),
         // A session brings the winner. The backlog has one already.
         PushResult::Outdated if backlog.is_none() => work.pacer.request_session(),
         PushResult::Held | PushResult::Outdated => {}
         PushResult::Lacking if backlog != Some(Backlog::Values(lane)) => {
             work.to_upload[lane].push(key);
         }
-        PushResult::Lacking => work.pacer.set_back(waiting("a large value has to be sent again")),
+        PushResult::Lacking => work.pacer.on_error(waiting("a large value has to be sent again")),
         PushResult::Postponed(why) => {
             work.pacer.value_postponed(header.content.size(), printable(&why));
         }
         PushResult::AtCap => work.pacer.cap_reached(),
-        PushResult::Refused => work.pacer.set_back(waiting("the hub refuses them")),
+        PushResult::Refused => work.pacer.on_error(waiting("the hub refuses them")),
     }
 }

@@ -17,7 +17,7 @@ use kvs_core::proto::site::{
 /// How many values are asked for at once, so that each does not cost a round trip.
 const FETCHES_MAX: usize = 16;
 
-pub(super) async fn listen(
+pub(super) async fn receive_messages(
     connection: &Connection,
     stream: &mut Stream,
 ) -> Result<Infallible, LinkError> {
@@ -35,13 +35,13 @@ pub(super) async fn listen(
         match message {
             HubMessage::Records(offers) => {
                 connection
-                    .follow(offers.into_iter().map(Difference::from).collect(), false)
+                    .merge_from_hub(offers.into_iter().map(Difference::from).collect(), false)
                     .await?;
                 send(stream, &SiteMessage::Ack).await?;
             }
-            HubMessage::SessionDue => connection.change(|work| work.pacer.request_session()),
+            HubMessage::SessionDue => connection.update_work(|work| work.pacer.request_session()),
             HubMessage::CutOff(is_cut_off) => {
-                connection.change(|work| work.pacer.set_hub_cut_off(is_cut_off));
+                connection.update_work(|work| work.pacer.set_hub_cut_off(is_cut_off));
             }
             HubMessage::Revoked(revoked, tag) => {
                 site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
@@ -57,7 +57,7 @@ pub(super) async fn listen(
             }
             HubMessage::AcceptLoss => {
                 site.store().site().accept_loss(connection.welcome.terms.changed_at).await?;
-                connection.change(|work| {
+                connection.update_work(|work| {
                     work.accepts_loss = true;
                     work.pacer.request_session();
                 });
@@ -78,7 +78,7 @@ pub(super) async fn run_pull(connection: &Connection, lane: Lane) -> Result<Infa
     // Only the first value can have been begun on an earlier connection.
     let mut progress = connection.work().downloads.incoming[lane].progress();
     loop {
-        let is_ready = connection.until(|work| work.downloads.lacking[lane].is_ready());
+        let is_ready = connection.wait_until(|work| work.downloads.lacking[lane].is_ready());
         tokio::select! {
             biased;
             () = is_ready, if asked.len() < FETCHES_MAX => {
@@ -117,12 +117,12 @@ async fn store_fetched(
                 connection.work().pacer.value_missed();
             }
         }
-        connection.follow(vec![*difference], true).await?;
+        connection.merge_from_hub(vec![*difference], true).await?;
     } else if let Some(dot) = held {
         // The hub has the same record, which is as good as an acknowledgement.
         connection.site.store().site().mark_sent(Run(dot, dot).into()).await?;
     }
-    connection.change(|work| {
+    connection.update_work(|work| {
         work.downloads.lacking[lane].finish(key);
         if work.downloads.is_idle() && std::mem::take(&mut work.owes_session) {
             work.pacer.request_session();

@@ -26,7 +26,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// The longest pause on a metered link, or while two machines push each other out.
 const LONG_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The longest pause between the searches for a better hub than one that works.
-const LOOK_PAUSE_MAX: Duration = Duration::from_secs(30);
+const PROBE_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// If no hub reaches a quorum, a site tries each at most this often.
 const QUORUM_PAUSE: Duration = Duration::from_secs(60);
 
@@ -55,7 +55,7 @@ struct Refusal {
 pub(super) struct Search<'a> {
     site: &'a Site,
     refusals: Mutex<BTreeMap<HubAddress, Refusal>>,
-    look_pause: Mutex<Backoff>,
+    probe_backoff: Mutex<Backoff>,
     /// When each hub was last known to reach no quorum.
     without_quorum: Mutex<BTreeMap<HubAddress, Instant>>,
 }
@@ -65,57 +65,61 @@ impl<'a> Search<'a> {
         Self {
             site,
             refusals: Mutex::default(),
-            look_pause: Mutex::default(),
+            probe_backoff: Mutex::default(),
             without_quorum: Mutex::default(),
         }
     }
 
     /// Dials until a hub welcomes the site, beginning with one that was `found` already.
-    pub(super) async fn welcomed(&self, mut found: Option<Found>) -> (HubLink, Greeting) {
+    pub(super) async fn connect(&self, mut found: Option<Found>) -> (HubLink, Greeting) {
         loop {
             let link = match found.take() {
                 Some((link, Some(greeting))) => return (link, greeting),
                 Some((link, None)) => link,
                 None => self.dial_any().await,
             };
-            match self.greet(&link, false).await {
+            match self.handshake(&link, false).await {
                 Ok(greeting) => return (link, greeting),
-                Err(error) => self.refused(&link.peer().address, &error),
+                Err(error) => self.on_refused(&link.peer().address, &error),
             }
         }
     }
 
     /// Waits until the `current` connection is worth leaving, and another has been made.
-    pub(super) async fn better(&self, current: &Connection) -> Found {
+    pub(super) async fn await_better_hub(&self, current: &Connection) -> Found {
         loop {
             tokio::select! {
                 biased;
-                () = current.until(|work| work.pacer.is_silent()) => {}
-                found = self.look_around(current) => return found,
+                () = current.wait_until(|work| work.pacer.is_silent()) => {}
+                found = self.probe_other_hubs(current) => return found,
             }
             // The old connection stays meanwhile, since it often recovers on a lossy link.
             tokio::select! {
                 biased;
-                () = current.until(|work| !work.pacer.is_silent()) => self.site.set_error(None),
+                () = current.wait_until(|work| !work.pacer.is_silent()) => {
+                    self.site.set_error(None);
+                }
                 link = self.dial_any() => return (link, None),
             }
         }
     }
 
     /// Looks for a hub that is not behind, and for a way without a WebSocket.
-    async fn look_around(&self, current: &Connection) -> Found {
+    async fn probe_other_hubs(&self, current: &Connection) -> Found {
         let address = &current.link.peer().address;
         loop {
             if !address.is_url() {
-                current.until(|work| work.pacer.is_hub_behind() || work.pacer.was_complete()).await;
+                current
+                    .wait_until(|work| work.pacer.is_hub_behind() || work.pacer.was_complete())
+                    .await;
                 if !current.work().pacer.is_hub_behind() {
-                    *self.look_pause.lock() = Backoff::default();
+                    *self.probe_backoff.lock() = Backoff::default();
                 }
-                current.until(|work| work.pacer.is_hub_behind()).await;
+                current.wait_until(|work| work.pacer.is_hub_behind()).await;
             }
-            let pause = self.look_pause.lock().next(PAUSE_MIN, self.pause_max(LOOK_PAUSE_MAX));
+            let pause = self.probe_backoff.lock().next(PAUSE_MIN, self.pause_max(PROBE_PAUSE_MAX));
             sleep(pause).await;
-            let mut hubs = self.hubs();
+            let mut hubs = self.dialable_hubs();
             hubs.retain(|hub| hub != address);
             if !current.work().pacer.is_hub_behind() {
                 hubs.retain(|hub| address.is_url() && !hub.is_url());
@@ -131,7 +135,7 @@ impl<'a> Search<'a> {
                 hubs.retain(|hub| !tried.contains_key(hub));
             }
             while let Some(Ok(link)) = self.dial(&hubs).await {
-                match self.greet(&link, true).await {
+                match self.handshake(&link, true).await {
                     Ok(welcomed) => return (link, Some(welcomed)),
                     Err(_) => hubs.retain(|hub| *hub != link.peer().address),
                 }
@@ -145,7 +149,7 @@ impl<'a> Search<'a> {
 
     /// The hubs that may be dialed now. Those in the join string stay as the last resort, so that a
     /// mistyped `--hub` cannot strand the site.
-    fn hubs(&self) -> Vec<HubAddress> {
+    fn dialable_hubs(&self) -> Vec<HubAddress> {
         let mut hubs = self.site.state().terms.hubs.clone();
         for hub in &self.site.0.node.join.hubs {
             if !hubs.contains(hub) {
@@ -170,13 +174,13 @@ impl<'a> Search<'a> {
     async fn dial_any(&self) -> HubLink {
         let mut backoff = Backoff::default();
         loop {
-            let hubs = self.hubs();
+            let hubs = self.dialable_hubs();
             let began = self.site.clock().instant();
             match self.dial(&hubs).await {
                 Some(Ok(link)) => return link,
                 Some(Err(error)) => {
                     self.refusals.lock().retain(|hub, _| !hubs.contains(hub));
-                    self.show(Some(error.to_string()));
+                    self.report_errors(Some(error.to_string()));
                     if matches!(error, PeerError::Rejected(_)) {
                         sleep(backoff.next(PAUSE_MIN, self.pause_max(PAUSE_MAX))).await;
                     }
@@ -187,7 +191,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    async fn greet(&self, link: &HubLink, has_hub: bool) -> Result<Greeting, LinkError> {
+    async fn handshake(&self, link: &HubLink, has_hub: bool) -> Result<Greeting, LinkError> {
         let site = self.site;
         let release = Release { protocols: PROTOCOLS, software: site.0.node.software.clone() };
         let terms_changed_at = site.state().terms.changed_at;
@@ -210,7 +214,7 @@ impl<'a> Search<'a> {
             };
             match message {
                 HubMessage::Welcome(welcome)
-                    if link.peer().validity.contains(&self.time_by(&welcome)) =>
+                    if link.peer().validity.contains(&self.validation_time(&welcome)) =>
                 {
                     let uploaded = PerLane { medium, large: welcome.progress };
                     Ok(Greeting { stream, welcome, uploaded, hello_at })
@@ -228,7 +232,7 @@ impl<'a> Search<'a> {
 
     /// The time at which to check a hub's certificate. A thief with an expired one would name an
     /// earlier time, so the hub's word alone cannot take the site back before its own data.
-    fn time_by(&self, welcome: &Welcome) -> Timestamp {
+    fn validation_time(&self, welcome: &Welcome) -> Timestamp {
         let site = self.site;
         if site.clock().now().distance(welcome.now) <= site.settings().clock_drift_max {
             return welcome.now;
@@ -237,7 +241,7 @@ impl<'a> Search<'a> {
     }
 
     /// Takes note of why a connection has ended.
-    pub(super) fn ended(&self, connection: &Connection, error: &LinkError) {
+    pub(super) fn on_closed(&self, connection: &Connection, error: &LinkError) {
         let hub = &connection.link.peer().address;
         if connection.work().pacer.was_complete()
             && !matches!(error, LinkError::ClosedByHub(CloseReason::Replaced))
@@ -251,11 +255,11 @@ impl<'a> Search<'a> {
             | LinkError::ClosedByHub(CloseReason::Changed) => {
                 tracing::info!("disconnected from the hub at {hub}: {error}");
             }
-            _ => self.refused(hub, error),
+            _ => self.on_refused(hub, error),
         }
     }
 
-    fn refused(&self, hub: &HubAddress, error: &LinkError) {
+    fn on_refused(&self, hub: &HubAddress, error: &LinkError) {
         let pause_max = match error {
             LinkError::ClosedByHub(CloseReason::Replaced) => LONG_PAUSE_MAX,
             // A contact that was too brief must not make the site miss the next one.
@@ -273,11 +277,11 @@ impl<'a> Search<'a> {
         };
         refusals.insert(hub.clone(), refusal);
         drop(refusals);
-        self.show(None);
+        self.report_errors(None);
     }
 
     /// Shows every refusal, and why the other hubs were not reached.
-    fn show(&self, unreached: Option<String>) {
+    fn report_errors(&self, unreached: Option<String>) {
         let refusals = self.refusals.lock();
         let mut by_reason = BTreeMap::<_, Vec<_>>::new();
         for (hub, refusal) in &*refusals {

@@ -15,7 +15,7 @@ use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, Requests, Traffic, Work};
-use super::pacer::Setback;
+use super::pacer::SyncError;
 use crate::lanes::Lane;
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
@@ -45,9 +45,9 @@ pub(super) async fn run_anti_entropy(connection: &Connection) -> Result<Infallib
     let mut session = Session { connection, requests: Requests::new(connection), is_first: true };
     loop {
         let wait = session.run().await?;
-        let _ = timeout(PAUSE, connection.until(|work| !work.orders.is_empty())).await;
-        let is_due =
-            connection.until(|work| work.pacer.is_session_due() || !work.orders.is_empty());
+        let _ = timeout(PAUSE, connection.wait_until(|work| !work.sync_waiters.is_empty())).await;
+        let is_due = connection
+            .wait_until(|work| work.pacer.is_session_due() || !work.sync_waiters.is_empty());
         // Jitter spreads out the sites that a restart of their hub has lined up.
         let _ = timeout(wait.mul_f64(rng.random_range(0.75..1.25)), is_due).await;
     }
@@ -66,11 +66,11 @@ impl Session<'_> {
         let store = site.store();
         let began = site.clock().instant();
         let is_retry = !connection.work().pacer.outcome().is_complete();
-        let orders = connection.change(|work| {
+        let sync_waiters = connection.update_work(|work| {
             work.pacer.session_began();
             work.pushed = CausalContext::default();
             work.traffic = Traffic::default();
-            std::mem::take(&mut work.orders)
+            std::mem::take(&mut work.sync_waiters)
         });
         let unsent = store.sessions().context();
         let gaps = self.begin(is_retry || !unsent.is_empty()).await?;
@@ -79,29 +79,29 @@ impl Session<'_> {
         let seen = self.ask_seen(awaited).await?;
         self.compare_all().await?;
         // A record can move from the first queue to a lane, so the order matters.
-        self.settle(|work| &work.to_push).await?;
+        self.flush_queue(|work| &work.to_push).await?;
         for lane in Lane::ALL {
-            self.settle(|work| &work.to_upload[lane]).await?;
+            self.flush_queue(|work| &work.to_upload[lane]).await?;
         }
         if !gaps.is_empty() {
             self.claim(gaps).await?;
         }
         for lane in Lane::ALL {
-            self.settle(|work| &work.downloads.lacking[lane]).await?;
+            self.flush_queue(|work| &work.downloads.lacking[lane]).await?;
         }
         let outcome = connection.work().pacer.outcome();
         let is_complete = outcome.is_complete();
         let now = site.clock().now();
         let asked_at = site.clock().instant();
-        self.ask(&SiteRequest::Finish { now, ending: outcome.ending() }).await?;
+        self.ask(&SiteRequest::Finish { now, ending: outcome.session_end() }).await?;
         if !outcome.has_missed {
-            self.show(seen).await?;
+            self.mark_synced(seen).await?;
         }
         let HubResponse::Finished(hub_time, floor) = self.requests.receive().await? else {
             return Err(LinkError::unexpected());
         };
         *connection.hub_clock.lock() = (hub_time, site.clock().instant());
-        connection.take_hub_time(asked_at).await?;
+        connection.adopt_hub_time(asked_at).await?;
         if is_complete {
             // These writes were replaced during the session, and the next one claims them.
             if !unsent.intersection(&store.sessions().context()).is_empty() {
@@ -115,16 +115,16 @@ impl Session<'_> {
             // any member. All of its writes would be postponed until that time came.
             store.site().lower_high_water(high_water).await?;
         }
-        let error = outcome.setback.as_ref().map(ToString::to_string);
+        let error = outcome.sync_error.as_ref().map(ToString::to_string);
         site.set_error(error.clone());
-        if let Some(Setback::OutOfScope(key)) = outcome.setback {
+        if let Some(SyncError::OutOfScope(key)) = outcome.sync_error {
             site.state().uplink.waiting = Some(key);
         }
         let labels = [("side", "pull"), ("outcome", if is_complete { "done" } else { "paused" })];
         site.0.node.metrics.sync_sessions.get_or_create(&labels).inc();
         let duration = site.clock().instant() - began;
         let (pause, traffic) =
-            connection.change(|work| (work.pacer.session_ended(floor), work.traffic));
+            connection.update_work(|work| (work.pacer.session_ended(floor), work.traffic));
         let report = SyncResult {
             id: connection.welcome.id,
             rounds: traffic.rounds,
@@ -135,7 +135,7 @@ impl Session<'_> {
             duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
             error,
         };
-        for order in orders {
+        for order in sync_waiters {
             let _ = order.send(report.clone());
         }
         Ok(pause)
@@ -149,7 +149,7 @@ impl Session<'_> {
             self.claim(Vec::new()).await?;
         }
         if connection.work().accepts_loss {
-            self.give_up_forbidden().await?;
+            self.report_forbidden_writes().await?;
         }
         let with_floor = connection.work().pacer.claims_floor();
         let gaps = if has_backlog || with_floor {
@@ -160,11 +160,11 @@ impl Session<'_> {
         if std::mem::take(&mut self.is_first) {
             // The site's own writes go first, and then what the last connection left undone.
             let watermark = connection.work().to_push.watermark();
-            connection.until(|work| work.to_push.has_taken(watermark)).await;
+            connection.wait_until(|work| work.to_push.has_taken(watermark)).await;
             self.compare_rest().await?;
         }
         // Every session does this, since a client may write outside the scope just as that changes.
-        self.drop_unshared().await?;
+        self.drop_out_of_scope().await?;
         Ok(gaps)
     }
 
@@ -183,7 +183,7 @@ impl Session<'_> {
     }
 
     /// Lets clients rely on all that the hub had when the session began, such as the `seen` writes.
-    async fn show(&mut self, seen: CausalContext) -> Result<(), LinkError> {
+    async fn mark_synced(&mut self, seen: CausalContext) -> Result<(), LinkError> {
         let site = &self.connection.site;
         site.store().site().serve_whole_scope().await?;
         site.store().sessions().mark_bootstrapped().await?;
@@ -191,27 +191,29 @@ impl Session<'_> {
             site.0.node.metrics.syncing.set(0);
             site.0.node.waits_for.send_replace(String::new());
         }
-        let shown = &mut site.state().shown;
-        if shown.len() > SITE_RUNS_MAX {
-            *shown = CausalContext::default();
+        let synced_dots = &mut site.state().synced_dots;
+        if synced_dots.len() > SITE_RUNS_MAX {
+            *synced_dots = CausalContext::default();
         }
-        shown.unite(&seen);
+        synced_dots.unite(&seen);
         Ok(())
     }
 
     /// Waits for the keys that are in a queue now. A large value can take hours, so what the pushes
     /// miss meanwhile is compared without waiting for the next session.
-    async fn settle(&mut self, queue: impl Fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
+    async fn flush_queue(&mut self, queue: impl Fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
         let connection = self.connection;
         let watermark = queue(&connection.work()).watermark();
         loop {
             let is_due = async {
                 sleep(PAUSE).await;
-                connection.until(|work| work.pacer.is_comparison_due()).await;
+                connection.wait_until(|work| work.pacer.is_comparison_due()).await;
             };
             tokio::select! {
                 biased;
-                () = connection.until(|work| queue(work).has_finished(watermark)) => return Ok(()),
+                () = connection.wait_until(|work| queue(work).has_finished(watermark)) => {
+                    return Ok(());
+                }
                 () = is_due => self.compare_all().await?,
             }
             // A busy key leaves gaps meanwhile, and they would take the hub to its cap.
@@ -223,7 +225,7 @@ impl Session<'_> {
 
     async fn compare_all(&mut self) -> Result<(), LinkError> {
         let all = self.connection.share.ranges.iter().cloned();
-        self.connection.change(|work| {
+        self.connection.update_work(|work| {
             work.pacer.comparison_began();
             work.downloads.ranges = all.map(|range| (range.start, (range.end, false))).collect();
         });
@@ -238,21 +240,22 @@ impl Session<'_> {
             if ranges.is_empty() {
                 return Ok(());
             }
-            let plan = move |store: &Store| (describe(store, &mut ranges, bytes_max), ranges);
+            let plan =
+                move |store: &Store| (build_inventories(store, &mut ranges, bytes_max), ranges);
             let (described, ranges) = connection.site.store().blocking(plan).await;
             let described = described?;
             connection.work().downloads.ranges = ranges;
             let mut asked: VecDeque<_> = described.iter().map(|(range, _)| range.clone()).collect();
             self.ask(&SiteRequest::Compare(described)).await?;
             while !asked.is_empty() {
-                self.take_parts(&mut asked).await?;
+                self.apply_compared(&mut asked).await?;
             }
             bytes_max = REQUEST_BYTES_MAX.min(2 * bytes_max);
         }
     }
 
     /// Applies the next parts of an answer, and takes what they settle off the list.
-    async fn take_parts(&mut self, asked: &mut VecDeque<KeyRange>) -> Result<(), LinkError> {
+    async fn apply_compared(&mut self, asked: &mut VecDeque<KeyRange>) -> Result<(), LinkError> {
         let mut all = Compared::default();
         let mut parts = 0;
         let mut next = Some(self.requests.receive().await);
@@ -268,7 +271,7 @@ impl Session<'_> {
                 next = self.requests.receive().now_or_never();
             }
         }
-        self.connection.follow(all.differences, true).await?;
+        self.connection.merge_from_hub(all.differences, true).await?;
         let ranges = &mut self.connection.work().downloads.ranges;
         for differs in all.differs {
             let range = asked.pop_front().ok_or_else(LinkError::unexpected)?;
@@ -289,7 +292,7 @@ impl Session<'_> {
 }
 
 /// Describes the first `ranges` in about `bytes_max`. Large ones that differ are split first.
-fn describe(
+fn build_inventories(
     store: &Store,
     ranges: &mut BTreeMap<Bytes, (Bytes, bool)>,
     bytes_max: usize,

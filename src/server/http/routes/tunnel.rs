@@ -34,7 +34,8 @@ pub(in crate::http) async fn open(
     let on_upgrade = extensions.remove().ok_or_else(|| Error::bad(NO_UPGRADE))?;
     let listener = ops.site_listener().ok_or_else(|| Error::bad(NO_HUB))?;
     let address = author(&ops, &method, &headers, &extensions).address;
-    let tunnel = listener.tunnel(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into())).ok_or(BUSY)?;
+    let tunnel =
+        listener.reserve_tunnel(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into())).ok_or(BUSY)?;
     let accept = websocket_accept(key.as_bytes());
     let headers = [(UPGRADE, "websocket"), (SEC_WEBSOCKET_ACCEPT, &accept)];
     let upgrade = Extension(Arc::new(Upgrade { on_upgrade, tunnel }));

@@ -84,7 +84,7 @@ impl Admin {
 
     pub(super) async fn check_no_site_is_stranded(&self) -> Result<(), Error> {
         let Some(hub) = &self.ops.node.hub else { return Ok(()) };
-        let mut names = hub.dependants().await.map_err(|error| explain(error, ""))?;
+        let mut names = hub.dependent_sites().await.map_err(|error| explain(error, ""))?;
         if names.is_empty() {
             return Ok(());
         }
