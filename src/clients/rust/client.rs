@@ -17,11 +17,11 @@ use crate::api::{Envelope, History, ScanPage, Written};
 use crate::error::{Error, Result};
 use crate::lock::Lock;
 use crate::mirror::Mirror;
+use crate::mutexes::KeyMutexes;
 use crate::nodes::Nodes;
 use crate::options::Options;
 use crate::request::{Kind, Request};
 use crate::transport::{key_path, prefix_path, query_value};
-use crate::turns::Turns;
 use crate::txn::{Outcome, Txn};
 use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Version, parse_key};
 use crate::watch::{Purpose, Watch};
@@ -51,7 +51,7 @@ const PAGE_KEYS_MAX: usize = 1000;
 #[derive(Clone)]
 pub struct Client {
     nodes: Arc<Nodes>,
-    turns: Arc<Turns>,
+    mutexes: Arc<KeyMutexes>,
 }
 
 /// The options of [`Client::list_with`].
@@ -70,7 +70,7 @@ impl Client {
     /// # Errors
     /// [`Error::Invalid`] if an option is invalid, or names a file that cannot be read.
     pub fn new(options: &Options) -> Result<Self> {
-        Ok(Self { nodes: Arc::new(Nodes::new(options, None)?), turns: Arc::default() })
+        Ok(Self { nodes: Arc::new(Nodes::new(options, None)?), mutexes: Arc::default() })
     }
 
     /// Creates a client with [`Options::from_env`].
@@ -125,7 +125,7 @@ impl Client {
     pub async fn delete(&self, key: &str) -> Result<()> {
         let key = parse_key(key)?;
         let request = self.request(Method::DELETE, key_path("kv", &key), Kind::Write, &key);
-        if_found(self.write(&key, request).await).map(drop)
+        none_if_not_found(self.write(&key, request).await).map(drop)
     }
 
     /// Deletes `key` if it is as `expected`. Returns [`Swap::Won`], or [`Swap::Lost`] with the
@@ -135,7 +135,7 @@ impl Client {
     /// As [`Self::cas`].
     pub async fn delete_if(&self, key: &str, expected: impl Into<Expected>) -> Result<Swap> {
         let deleted = self.swap(key, "", &expected.into(), [("delete", true.into())].into()).await;
-        self.outcome(key, if_found(deleted).map(Option::flatten)).await
+        self.swap_outcome(key, none_if_not_found(deleted).map(Option::flatten)).await
     }
 
     /// Stores a value if `key` is as `expected`, for example at the [`Version`] that [`Self::read`]
@@ -153,7 +153,7 @@ impl Client {
         ttl: Option<Duration>,
     ) -> Result<Swap> {
         let change = value.into().fields(ttl.map(duration::format));
-        self.outcome(key, self.swap(key, "", &expected.into(), change).await).await
+        self.swap_outcome(key, self.swap(key, "", &expected.into(), change).await).await
     }
 
     /// Replaces the value with `change(value)`, and returns the new value. `change` gets `None` if
@@ -173,9 +173,9 @@ impl Client {
         mut change: impl FnMut(Option<Value>) -> Result<Value>,
     ) -> Result<Value> {
         let (began, retry_for) = (Instant::now(), self.nodes.retry_for);
-        let turn = timeout(retry_for.max(self.nodes.timeout), self.turns.take(key)).await;
-        let _turn = turn.map_err(|_| Error::UpdateTimeout(key.to_owned()))?;
-        // The wait for the turn counts towards the time of the first request.
+        let guard = timeout(retry_for.max(self.nodes.timeout), self.mutexes.lock(key)).await;
+        let _guard = guard.map_err(|_| Error::UpdateTimeout(key.to_owned()))?;
+        // The wait for the mutex counts towards the time of the first request.
         let mut time_left = Some(retry_for.saturating_sub(began.elapsed()));
         let mut backoff = BACKOFF_MIN;
         loop {
@@ -189,7 +189,7 @@ impl Client {
                 Err(error) if error.is(Code::PreconditionFailed) => {}
                 swapped => return swapped.map(|_| value),
             }
-            // For a local key, the node has held back its answer until it was this client's turn.
+            // For a local key, the node has held back its answer until this client was next.
             if parse_key(key)?.is_strong() {
                 let [.., random] = Uuid::now_v7().into_bytes();
                 sleep(backoff * u32::from(random) / 256).await;
@@ -274,7 +274,7 @@ impl Client {
         let ttl = ttl.map_or_else(|| "none".to_owned(), duration::format);
         let path = format!("{}?ttl={ttl}", key_path("touch", &key));
         let request = self.request(Method::POST, path, Kind::Conditional, &key);
-        Ok(if_found(self.write(&key, request).await)?.is_some())
+        Ok(none_if_not_found(self.write(&key, request).await)?.is_some())
     }
 
     /// Returns the revisions of `key` that the node has kept, newest first.
@@ -285,7 +285,7 @@ impl Client {
         let key = parse_key(key)?;
         let path = key_path("history", &key) + "?exact=true";
         let request = Request::new(Method::GET, path, Kind::Read, key.is_strong());
-        match if_found(self.nodes.send::<History<'_>>(request).await)? {
+        match none_if_not_found(self.nodes.send::<History<'_>>(request).await)? {
             Some(reply) => Ok(reply.body?.revisions.into_iter().map(Revision::of).collect()),
             None => Ok(Vec::new()),
         }
@@ -429,7 +429,9 @@ impl Client {
         let key = parse_key(key)?;
         let path = key_path("kv", &key) + "?format=envelope&exact=true";
         let request = Request { retry_for, ..self.request(Method::GET, path, Kind::Read, &key) };
-        if_found(self.nodes.send(request).await)?.map(|reply| self.entry(reply.body?)).transpose()
+        none_if_not_found(self.nodes.send(request).await)?
+            .map(|reply| self.entry(reply.body?))
+            .transpose()
     }
 
     async fn swap(
@@ -446,7 +448,7 @@ impl Client {
         self.write(&key, request.json(&json!(change))).await
     }
 
-    async fn outcome(&self, key: &str, swapped: Result<Option<Version>>) -> Result<Swap> {
+    async fn swap_outcome(&self, key: &str, swapped: Result<Option<Version>>) -> Result<Swap> {
         let error = match swapped {
             Ok(version) => return Ok(Swap::Won(version)),
             Err(error) => error,
@@ -485,7 +487,7 @@ fn parse_prefix(text: &str) -> Result<Prefix> {
     Prefix::parse(text).map_err(Error::invalid)
 }
 
-fn if_found<T>(result: Result<T>) -> Result<Option<T>> {
+fn none_if_not_found<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is(Code::KeyNotFound) => Ok(None),
         result => result.map(Some),

@@ -115,7 +115,7 @@ impl Client {
         let url = |node| self.nodes.endpoint(node).url().to_owned();
         Err(Box::new(Failure {
             is_in_doubt: failed.doubt.is_some(),
-            may_pass: self.nodes.may_pass(&failed.error),
+            may_pass: self.nodes.is_transient(&failed.error),
             error: failed.doubt.unwrap_or(failed.error),
             nodes: failed.errors.into_iter().map(|(node, error)| (url(node), error)).collect(),
             uuid: failed.uuid.filter(|_| request.is_strong),

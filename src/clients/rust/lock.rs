@@ -231,7 +231,7 @@ impl Lease {
             let (sent, wait) = (Instant::now(), timeout.saturating_sub(began.elapsed()).min(most));
             let attempt = async {
                 may_hold = self.create(wait, timeout).await?;
-                if may_hold { self.begin().await } else { Ok(None) }
+                if may_hold { self.confirm_acquired().await } else { Ok(None) }
             };
             let (why, pause_until, outcome) = match attempt.await {
                 // A node that is stopping ends a wait early.
@@ -239,7 +239,7 @@ impl Lease {
                 Ok(lock) => return Ok(lock),
                 Err(error) => {
                     may_hold |= error.is_in_doubt();
-                    if timeout.is_zero() || !self.outlasts(&error) {
+                    if timeout.is_zero() || !self.should_retry(&error) {
                         break Err(error);
                     }
                     tracing::warn!("still waiting for the lock {}: {error}", self.key);
@@ -265,13 +265,13 @@ impl Lease {
     }
 
     /// Whether to try again. Every request names the holder, so it is safe to repeat one in doubt.
-    fn outlasts(&self, error: &Error) -> bool {
+    fn should_retry(&self, error: &Error) -> bool {
         match error {
             // At a terminal, this is more likely a wrong URL than an outage.
             Error::OutcomeUnknown(cause) if self.nodes.is_interactive() => {
-                self.nodes.answered().is_some() || !matches!(**cause, Error::NotANode { .. })
+                self.nodes.last_answered().is_some() || !matches!(**cause, Error::NotANode { .. })
             }
-            _ => error.is_in_doubt() || self.nodes.may_pass(error),
+            _ => error.is_in_doubt() || self.nodes.is_transient(error),
         }
     }
 
@@ -281,7 +281,7 @@ impl Lease {
         if wait.as_millis() > 0 {
             request.path = format!("{}?wait={}", request.path, duration::format(wait));
             // A frozen node must not use up the whole wait.
-            let silence = self.nodes.timeout.min(self.share_of(timeout).max(WAIT_MAX));
+            let silence = self.nodes.timeout.min(self.timeout_per_node(timeout).max(WAIT_MAX));
             request.timeout = Some(silence.saturating_add(wait));
         }
         if self.nodes.is_interactive() {
@@ -309,12 +309,12 @@ impl Lease {
     }
 
     /// It is unknown when a new lease began, so this begins it again.
-    async fn begin(self: &Arc<Self>) -> Result<Option<Lock>> {
+    async fn confirm_acquired(self: &Arc<Self>) -> Result<Option<Lock>> {
         let began = Instant::now();
         match self.swap_own(self.value(), None).await {
             Ok(token) if began.elapsed() < self.ttl / 3 => {
                 let (renewed, held_until) = watch::channel(began + self.ttl * 2 / 3);
-                let task = tokio::spawn(self.clone().keep(began, renewed));
+                let task = tokio::spawn(self.clone().keep_alive(began, renewed));
                 Ok(Some(Lock { lease: self.clone(), token, held_until, task, is_released: false }))
             }
             Err(error) if !error.is(Code::PreconditionFailed) => Err(error),
@@ -323,7 +323,7 @@ impl Lease {
     }
 
     /// Renews the lease until that fails.
-    async fn keep(self: Arc<Self>, mut began: Instant, held_until: watch::Sender<Instant>) {
+    async fn keep_alive(self: Arc<Self>, mut began: Instant, held_until: watch::Sender<Instant>) {
         loop {
             let _ = timeout_at(began + self.ttl / 3, self.renew_now.notified()).await;
             let (sent, end) = (Instant::now(), began + self.ttl * 2 / 3);
@@ -347,7 +347,7 @@ impl Lease {
                 error.is(Code::PreconditionFailed)
             } else {
                 // A node in `read_only` mode may be back to normal in time.
-                !self.outlasts(&error) && !error.is_temporary()
+                !self.should_retry(&error) && !error.is_temporary()
             };
             if is_final {
                 return false;
@@ -376,14 +376,14 @@ impl Lease {
     }
 
     /// Each node gets its share of the time, in case one of them hangs.
-    fn share_of(&self, time: Duration) -> Duration {
+    fn timeout_per_node(&self, time: Duration) -> Duration {
         let nodes = if self.key.is_strong() { self.nodes.count() } else { 1 };
         time / u32::try_from(nodes).unwrap_or(u32::MAX)
     }
 
     /// Makes a change if this client still holds the lock. `limit` replaces the client's timeouts.
     async fn swap_own(&self, change: Json, limit: Option<Duration>) -> Result<Timestamp> {
-        let timeout = limit.map(|limit| self.share_of(limit));
+        let timeout = limit.map(|limit| self.timeout_per_node(limit));
         loop {
             let (version, uuid) = {
                 let mut own = self.versions.lock();

@@ -34,7 +34,7 @@ impl Mirror {
         let (published, values) = watch::channel(Values::default());
         let watch = Watch::start(nodes.clone(), prefix, Purpose::Mirror).await?;
         let node = watch.node.clone();
-        let task = Some(tokio::spawn(follow(watch, published)));
+        let task = Some(tokio::spawn(apply_changes(watch, published)));
         let mut mirror = Self { nodes, node, values, task };
         mirror.changed().await?;
         Ok(mirror)
@@ -46,7 +46,7 @@ impl Mirror {
     /// Fails after a permanent error, such as an expired token. If the token comes from a file, the
     /// mirror waits for a new token instead.
     pub fn all(&self) -> Result<Arc<BTreeMap<String, Value>>> {
-        self.values.has_changed().map_err(|_| stopped())?;
+        self.values.has_changed().map_err(|_| stopped_error())?;
         Ok(self.values.borrow().clone())
     }
 
@@ -76,8 +76,8 @@ impl Mirror {
         if self.values.changed().await.is_ok() {
             return Ok(());
         }
-        let task = self.task.take().ok_or_else(stopped)?;
-        Err(task.await.unwrap_or_else(|_| stopped()))
+        let task = self.task.take().ok_or_else(stopped_error)?;
+        Err(task.await.unwrap_or_else(|_| stopped_error()))
     }
 }
 
@@ -93,11 +93,11 @@ impl Drop for Mirror {
     }
 }
 
-fn stopped() -> Error {
+fn stopped_error() -> Error {
     Error::invalid("the mirror has stopped; `changed` returns the reason")
 }
 
-async fn follow(mut watch: Watch, published: watch::Sender<Values>) -> Error {
+async fn apply_changes(mut watch: Watch, published: watch::Sender<Values>) -> Error {
     let (mut changes, mut is_reset) = (BTreeMap::new(), false);
     loop {
         match watch.next().await {

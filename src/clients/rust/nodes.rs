@@ -60,7 +60,7 @@ impl Nodes {
         let connect_timeout = options.timeout / 4 * 3;
         let mut all = urls
             .iter()
-            .map(|url| Endpoint::connecting_within(connect_timeout, url, roots.as_deref()));
+            .map(|url| Endpoint::with_connect_timeout(connect_timeout, url, roots.as_deref()));
         Ok(Self {
             first: all.next().ok_or_else(|| Error::invalid("there is no URL"))??,
             others: all.collect::<Result<_>>()?,
@@ -83,7 +83,7 @@ impl Nodes {
     }
 
     /// The node that has answered last, if any has.
-    pub(crate) fn answered(&self) -> Option<usize> {
+    pub(crate) fn last_answered(&self) -> Option<usize> {
         Some(self.answered.load(Relaxed)).filter(|node| *node < self.count())
     }
 
@@ -99,7 +99,7 @@ impl Nodes {
         self.strong.load(Relaxed)
     }
 
-    pub(crate) fn after(&self, node: usize) -> usize {
+    pub(crate) fn next_after(&self, node: usize) -> usize {
         (node + 1) % self.count()
     }
 
@@ -111,7 +111,12 @@ impl Nodes {
         node.checked_sub(1).and_then(|at| self.others.get(at)).unwrap_or(&self.first)
     }
 
-    pub(crate) async fn begin(&self, node: usize, method: Method, path: &str) -> RequestBuilder {
+    pub(crate) async fn request_to(
+        &self,
+        node: usize,
+        method: Method,
+        path: &str,
+    ) -> RequestBuilder {
         let request = self.endpoint(node).request(method, path);
         match self.token.current().await {
             Some(token) => request.bearer_auth(token),
@@ -120,7 +125,7 @@ impl Nodes {
     }
 
     /// Sends a request to one node, and remembers whether the node has answered.
-    pub(crate) async fn ask(
+    pub(crate) async fn send_to(
         &self,
         node: usize,
         request: RequestBuilder,
@@ -138,19 +143,19 @@ impl Nodes {
     }
 
     /// Sends new calls to the next node, unless another call has moved them already.
-    pub(crate) fn leave(self: &Arc<Self>, node: usize, is_strong: bool) {
-        let _ = self.strong.compare_exchange(node, self.after(node), Relaxed, Relaxed);
+    pub(crate) fn fail_over(self: &Arc<Self>, node: usize, is_strong: bool) {
+        let _ = self.strong.compare_exchange(node, self.next_after(node), Relaxed, Relaxed);
         if !is_strong || self.is_interactive() {
-            let _ = self.local.compare_exchange(node, self.after(node), Relaxed, Relaxed);
+            let _ = self.local.compare_exchange(node, self.next_after(node), Relaxed, Relaxed);
         }
         self.start_probing();
     }
 
     /// A call has ended without showing whether its node works. Local calls only move if a probe
     /// fails too. Strong calls move at once, which is safe.
-    pub(crate) fn suspect(self: &Arc<Self>, node: usize, is_strong: bool) {
+    pub(crate) fn mark_suspect(self: &Arc<Self>, node: usize, is_strong: bool) {
         self.is_local_suspected.fetch_or(!is_strong, Relaxed);
-        if is_strong { self.leave(node, true) } else { self.start_probing() }
+        if is_strong { self.fail_over(node, true) } else { self.start_probing() }
     }
 
     fn start_probing(self: &Arc<Self>) {
@@ -172,7 +177,7 @@ impl Nodes {
                 Err(error) => error.is_temporary() && !error.is_busy(),
             };
             if has_failed {
-                self.leave(local, false);
+                self.fail_over(local, false);
             }
         }
         for node in 0..self.count() {
@@ -189,14 +194,14 @@ impl Nodes {
 
     async fn steady_state(&self, node: usize) -> Option<State> {
         for _ in 1..PROBES_TO_RETURN {
-            self.state(node).await.filter(|it| it.is_usable)?;
+            self.probe(node).await.filter(|it| it.is_usable)?;
             sleep(PROBE_INTERVAL).await;
         }
-        self.state(node).await.filter(|it| it.is_usable)
+        self.probe(node).await.filter(|it| it.is_usable)
     }
 
     /// Whether a watch, or a wait for a lock, should outlast this error.
-    pub(crate) fn may_pass(&self, error: &Error) -> bool {
+    pub(crate) fn is_transient(&self, error: &Error) -> bool {
         if !self.is_interactive() {
             return error.is_temporary()
                 || matches!(error, Error::NotANode { .. })
@@ -209,15 +214,15 @@ impl Nodes {
             // The voters offer a fresh uuid if they have forgotten this one, which is final.
             Error::Rejected(_) if error.is(Code::OutcomeUnknown) => error.fresh_uuid().is_none(),
             Error::Rejected(it) => it.retry_after.is_some(),
-            _ => error.is_temporary() && self.answered().is_some(),
+            _ => error.is_temporary() && self.last_answered().is_some(),
         }
     }
 
     /// Returns the node to which a watch on `node` should move, which may be the same one.
     pub(crate) async fn best_for_watch(&self, node: usize) -> usize {
-        if self.count() > 1 && self.state(node).await.is_some_and(|it| it.is_behind) {
+        if self.count() > 1 && self.probe(node).await.is_some_and(|it| it.is_behind) {
             for other in self.starting_at(node).skip(1) {
-                if self.state(other).await.is_some_and(|it| it.is_current) {
+                if self.probe(other).await.is_some_and(|it| it.is_current) {
                     return other;
                 }
             }
@@ -239,7 +244,7 @@ impl Nodes {
     }
 
     /// Returns `None` if the probe fails.
-    pub(crate) async fn state(&self, node: usize) -> Option<State> {
+    pub(crate) async fn probe(&self, node: usize) -> Option<State> {
         let health = self.health(node, self.timeout / 3).await.ok()?;
         // Releases before 0.3.0 do not say. A site is meant to work offline.
         let may_be_used = health.replication.is_none_or(|it| it.site || it.caught_up);
@@ -253,7 +258,7 @@ impl Nodes {
 
     pub(crate) async fn health(&self, node: usize, timeout: Duration) -> Result<Health> {
         let (endpoint, mut body) = (self.endpoint(node), Vec::new());
-        let request = self.begin(node, Method::GET, "/health/readable").await;
+        let request = self.request_to(node, Method::GET, "/health/readable").await;
         let response = endpoint.send(request, timeout).await?;
         self.answered.store(node, Relaxed);
         endpoint.read(response, timeout, &mut body).await?;

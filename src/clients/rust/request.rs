@@ -151,7 +151,7 @@ impl Request {
     }
 
     /// Whether `error` also tells that the earlier attempts had no effect that is still wanted.
-    pub(crate) fn is_settled_by(&self, error: &Error) -> bool {
+    pub(crate) fn is_resolved_by(&self, error: &Error) -> bool {
         match error.code() {
             Some(Code::KeyNotFound) => true,
             // The voters give every attempt the same one of these answers.

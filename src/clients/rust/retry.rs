@@ -83,7 +83,7 @@ struct Unfinished<'a> {
 
 impl Drop for Unfinished<'_> {
     fn drop(&mut self) {
-        self.nodes.suspect(self.node, self.is_strong);
+        self.nodes.mark_suspect(self.node, self.is_strong);
     }
 }
 
@@ -128,8 +128,11 @@ impl Nodes {
             // The last node to get its turn may be slow, unless an earlier one has asked for a retry.
             let has_alternative = choices > 1
                 && (failures + 1 != choices
-                    || self.best_answer(&errors).is_some_and(|it| self.may_pass_soon(it)));
-            let needs_check = is_interactive && has_alternative && self.answered() != Some(node);
+                    || self
+                        .most_hopeful_error(&errors)
+                        .is_some_and(|it| self.is_worth_retrying(it)));
+            let needs_check =
+                is_interactive && has_alternative && self.last_answered() != Some(node);
             let unfinished = Unfinished { nodes: self, node, is_strong };
             let attempt = self.attempt(node, request, uuid, doubt.is_some(), needs_check).await;
             std::mem::forget(unfinished);
@@ -147,7 +150,7 @@ impl Nodes {
                 doubt.get_or_insert_with(|| error.clone());
             }
             let awaits_token =
-                is_interactive && error.status() == Some(401) && self.may_pass(&error);
+                is_interactive && error.status() == Some(401) && self.is_transient(&error);
             // Another node may have what this one cannot read, or the room that this one lacks.
             let suits_another = is_interactive
                 && (kind == Kind::Read && error.is(Code::Internal)
@@ -159,16 +162,16 @@ impl Nodes {
             failures += 1;
             errors.insert(node, error.clone());
             let is_first_round = is_interactive && failures < choices;
-            let is_hopeless =
-                is_interactive && !self.may_pass_soon(self.best_answer(&errors).unwrap_or(&error));
+            let is_hopeless = is_interactive
+                && !self.is_worth_retrying(self.most_hopeful_error(&errors).unwrap_or(&error));
             let is_over = !is_first_round && (is_late || is_hopeless);
             if doubt.is_some() && kind == Kind::Once {
                 break error;
             } else if doubt.is_some() && kind == Kind::Conditional && !is_strong {
                 if is_over && !is_pinned {
-                    self.leave(node, false);
+                    self.fail_over(node, false);
                 } else {
-                    self.suspect(node, false);
+                    self.mark_suspect(node, false);
                 }
                 // A proxy that has lost its node would send the retry to another.
                 if matches!(error, Error::NotANode { .. }) {
@@ -177,9 +180,9 @@ impl Nodes {
             } else if !is_pinned && (suits_another || !(awaits_token || error.is_busy())) {
                 // A node that lacks one of our writes is still right for the other keys.
                 if !error.is(Code::NotSeenYet) {
-                    self.leave(node, is_strong);
+                    self.fail_over(node, is_strong);
                 }
-                node = self.after(node);
+                node = self.next_after(node);
             }
             if is_over {
                 break error;
@@ -188,8 +191,8 @@ impl Nodes {
                 sleep(PAUSE).await;
             }
         };
-        let doubt = doubt.filter(|_| !request.is_settled_by(&error));
-        if is_interactive && let Some(answer) = self.best_answer(&errors) {
+        let doubt = doubt.filter(|_| !request.is_resolved_by(&error));
+        if is_interactive && let Some(answer) = self.most_hopeful_error(&errors) {
             error = answer.clone();
         }
         Err(Box::new(Failed { error, doubt, errors, uuid }))
@@ -197,14 +200,15 @@ impl Nodes {
 
     /// Returns the answer that gives the most reason to wait. A dead host must neither get the blame
     /// for the nodes that are running, nor delay their answer.
-    fn best_answer<'a>(&self, errors: &'a BTreeMap<usize, Error>) -> Option<&'a Error> {
+    fn most_hopeful_error<'a>(&self, errors: &'a BTreeMap<usize, Error>) -> Option<&'a Error> {
         let answers = errors.values().filter(|it| matches!(it, Error::Rejected(_)));
-        answers.min_by_key(|it| (!self.may_pass_soon(it), !self.may_pass(it)))
+        answers.min_by_key(|it| (!self.is_worth_retrying(it), !self.is_transient(it)))
     }
 
     /// A lost majority or a full disk usually needs an operator, who should hear of it at once.
-    fn may_pass_soon(&self, error: &Error) -> bool {
-        self.may_pass(error) && !matches!(error.code(), Some(Code::NoQuorum | Code::StorageFull))
+    fn is_worth_retrying(&self, error: &Error) -> bool {
+        self.is_transient(error)
+            && !matches!(error.code(), Some(Code::NoQuorum | Code::StorageFull))
     }
 
     async fn attempt<B: Body>(
@@ -224,7 +228,7 @@ impl Nodes {
         {
             return Err(Error::Unreachable { url, reason, connected: false });
         }
-        let mut built = self.begin(node, request.method.clone(), &request.path).await;
+        let mut built = self.request_to(node, request.method.clone(), &request.path).await;
         if let Some(uuid) = uuid {
             built = built.header("idempotency-key", uuid.to_string());
         }
@@ -240,7 +244,8 @@ impl Nodes {
         if let Some(bytes) = &request.body {
             built = built.body(bytes.clone());
         }
-        let response = self.ask(node, built, timeout.saturating_add(request.upload_time())).await;
+        let response =
+            self.send_to(node, built, timeout.saturating_add(request.upload_time())).await;
         let response = response.map_err(|error| match &error {
             // Only a raw request, such as a HEAD, can get an error that has no body.
             Error::Rejected(it) if !self.is_interactive() && it.problem().is_none() => {

@@ -101,10 +101,10 @@ impl Endpoint {
     /// # Errors
     /// [`Error::Invalid`] if the URL or a certificate is invalid.
     pub fn new(url: &str, roots: Option<&[CertificateDer<'static>]>) -> Result<Self> {
-        Self::connecting_within(CONNECT_TIMEOUT, url, roots)
+        Self::with_connect_timeout(CONNECT_TIMEOUT, url, roots)
     }
 
-    pub(crate) fn connecting_within(
+    pub(crate) fn with_connect_timeout(
         limit: Duration,
         url: &str,
         roots: Option<&[CertificateDer<'static>]>,
@@ -112,7 +112,7 @@ impl Endpoint {
         let url = check_url(url)?;
         // Loading the system's CAs is slow, so skip it for plain HTTP.
         let roots = if url.starts_with("https:") { roots } else { Some([].as_slice()) };
-        let tls = trusting(roots)
+        let tls = tls_config(roots)
             .map_err(|why| Error::Invalid(format!("cannot load the CA certificates ({why})")))?;
         let mut http = reqwest::Client::builder();
         if let Some(path) = socket_of(&url) {
@@ -150,7 +150,7 @@ impl Endpoint {
         let Ok(sent) = timeout(wait_max, request.send()).await else {
             return Err(Error::Unreachable {
                 url: url(),
-                reason: silence(wait_max),
+                reason: timeout_message(wait_max),
                 connected: true,
             });
         };
@@ -160,7 +160,11 @@ impl Endpoint {
             let response = describe(&response);
             return Err(Error::NotANode { url: url(), status: status.as_u16(), response });
         }
-        if status.is_success() { Ok(response) } else { Err(self.reject(response, wait_max).await) }
+        if status.is_success() {
+            Ok(response)
+        } else {
+            Err(self.read_rejection(response, wait_max).await)
+        }
     }
 
     /// Reads the next chunk of the body, or `None` at the end.
@@ -171,7 +175,7 @@ impl Endpoint {
         let reason = match timeout(wait_max, from.chunk()).await {
             Ok(Ok(chunk)) => return Ok(chunk),
             Ok(Err(error)) => root_cause(&error),
-            Err(_) => silence(wait_max),
+            Err(_) => timeout_message(wait_max),
         };
         Err(Error::Cut { url: self.url.clone(), reason })
     }
@@ -221,7 +225,7 @@ impl Endpoint {
         }
     }
 
-    async fn reject(&self, mut response: Response, wait_max: Duration) -> Error {
+    async fn read_rejection(&self, mut response: Response, wait_max: Duration) -> Error {
         let seconds = header(&response, RETRY_AFTER).and_then(|text| text.parse().ok());
         let mut rejection = Rejection {
             status: response.status().as_u16(),
@@ -289,7 +293,7 @@ fn parse_event(text: &str) -> Option<Event> {
     })
 }
 
-fn trusting(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, rustls::Error> {
+fn tls_config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, rustls::Error> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -350,19 +354,19 @@ pub fn header_text(response: &Response, name: HeaderName) -> Option<String> {
     Some(header(response, name)?.chars().take(HEADER_CHARS_MAX).collect())
 }
 
-fn silence(waited: Duration) -> String {
+fn timeout_message(waited: Duration) -> String {
     format!("no response within {:.0} s", waited.as_secs_f64().ceil())
 }
 
 /// Picks the events of a mirror's stream that a watch shows. A node begins with a `reset`, and sends
 /// `ready` after every commit, but a watch only needs them around a list of values.
 #[derive(Debug)]
-pub struct Markers {
+pub struct MarkerFilter {
     is_new: bool,
     is_ready: bool,
 }
 
-impl Markers {
+impl MarkerFilter {
     /// `is_new` says that the stream begins with the current values.
     #[must_use]
     pub fn new(is_new: bool) -> Self {
@@ -370,7 +374,7 @@ impl Markers {
     }
 
     /// Whether to show the stream's next event.
-    pub fn shows(&mut self, event: &Event) -> bool {
+    pub fn should_yield(&mut self, event: &Event) -> bool {
         let is_shown = match event.name.as_str() {
             "" => false,
             "reset" => {

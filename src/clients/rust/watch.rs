@@ -13,7 +13,7 @@ use crate::api::{Envelope, WATCH_SILENCE_MAX};
 use crate::error::{Error, Result};
 use crate::nodes::{Nodes, PROBE_INTERVAL};
 use crate::retry::PAUSE;
-use crate::transport::{Event, EventParser, Markers, prefix_path};
+use crate::transport::{Event, EventParser, MarkerFilter, prefix_path};
 use crate::value::{Value, Version};
 use kvs_core::model::Prefix;
 
@@ -74,7 +74,7 @@ impl Watch {
         prefix: &Prefix,
         purpose: Purpose,
     ) -> Result<Self> {
-        Self::resume(nodes, prefix, purpose, None, change).await
+        Self::resume(nodes, prefix, purpose, None, parse_change).await
     }
 }
 
@@ -99,7 +99,7 @@ impl<T: Send + 'static> Watch<T> {
             ),
             purpose,
             node: node.clone(),
-            markers: Markers::new(purpose == Purpose::Values && position.is_none()),
+            markers: MarkerFilter::new(purpose == Purpose::Values && position.is_none()),
             position: position.unwrap_or_default(),
             answered: Some(answered),
             has_started: false,
@@ -109,7 +109,7 @@ impl<T: Send + 'static> Watch<T> {
             sender,
         };
         let task = tokio::spawn(async move {
-            let error = stream.follow().await;
+            let error = stream.run().await;
             let _ = stream.sender.send((Err(error), None));
         });
         let mut watch = Self { messages, node, task };
@@ -143,7 +143,7 @@ struct Stream<T> {
     node: LiveNode,
     /// The id of the last event.
     position: String,
-    markers: Markers,
+    markers: MarkerFilter,
     answered: Option<oneshot::Sender<()>>,
     /// Until the call that has created the stream returns, it gives up like any other call.
     has_started: bool,
@@ -155,7 +155,7 @@ struct Stream<T> {
 }
 
 impl<T> Stream<T> {
-    async fn follow(&mut self) -> Error {
+    async fn run(&mut self) -> Error {
         let (nodes, began) = (self.nodes.clone(), Instant::now());
         let mut node = nodes.best_for_watch(nodes.local()).await;
         let mut failures = 0;
@@ -175,7 +175,7 @@ impl<T> Stream<T> {
             } else {
                 (began.elapsed() < nodes.retry_for, self.has_started)
             };
-            let is_waiting = may_wait && nodes.may_pass(&error);
+            let is_waiting = may_wait && nodes.is_transient(&error);
             if !(is_waiting || is_new && error.is_temporary()) {
                 return error;
             }
@@ -189,17 +189,18 @@ impl<T> Stream<T> {
             }
             sleep(5 * PAUSE).await;
             // Only the same node can resume the stream. The client's calls stay where they are.
-            let can_resume = has_worked && nodes.state(node).await.is_some();
-            node = nodes.best_for_watch(if can_resume { node } else { nodes.after(node) }).await;
+            let can_resume = has_worked && nodes.probe(node).await.is_some();
+            node =
+                nodes.best_for_watch(if can_resume { node } else { nodes.next_after(node) }).await;
         }
     }
 
     async fn read(&mut self, node: usize) -> Result<Infallible> {
         let endpoint = self.nodes.endpoint(node).clone();
         let timeout = self.nodes.timeout.max(WATCH_SILENCE_MAX);
-        let request = self.nodes.begin(node, Method::GET, &self.path).await;
+        let request = self.nodes.request_to(node, Method::GET, &self.path).await;
         let request = request.header("last-event-id", &self.position);
-        let mut response = self.nodes.ask(node, request, timeout).await?;
+        let mut response = self.nodes.send_to(node, request, timeout).await?;
         let (mut parser, mut is_listing) = (EventParser::default(), false);
         while let Some(chunk) = endpoint.chunk(&mut response, timeout).await? {
             for event in parser.push(&chunk).map_err(|why| endpoint.bad_response(why))? {
@@ -217,7 +218,8 @@ impl<T> Stream<T> {
                 is_listing = is_reset || is_listing && !is_ready;
                 let item =
                     (self.parse)(&event).map_err(|why| endpoint.bad_response(&why.to_string()))?;
-                if let Some(item) = item.filter(|_| is_mirror || self.markers.shows(&event)) {
+                if let Some(item) = item.filter(|_| is_mirror || self.markers.should_yield(&event))
+                {
                     let share = match (is_reset, is_listing) {
                         // Lists must not pile up, so a new one waits for the caller to catch up.
                         (true, _) => READ_AHEAD,
@@ -234,7 +236,7 @@ impl<T> Stream<T> {
     }
 }
 
-fn change(event: &Event) -> serde_json::Result<Option<Change>> {
+fn parse_change(event: &Event) -> serde_json::Result<Option<Change>> {
     let envelope = || serde_json::from_str::<Envelope<'_>>(&event.data);
     Ok(Some(match event.name.as_str() {
         "put" => {
