@@ -12,12 +12,12 @@ fn main() {
     let is_optimised = variable("PROFILE") == "release";
     // Builds without git, such as container builds, can pass the commit in.
     let given = Some(variable("KVS_COMMIT")).filter(|commit| !commit.is_empty());
-    let commit = given.or_else(|| if is_optimised { checked_out() } else { None });
+    let commit = given.or_else(|| if is_optimised { git_revision() } else { None });
     let build = commit.map(|commit| format!("+{commit}")).unwrap_or_default();
     println!("cargo::rustc-env=KVS_VERSION={}{build}", variable("CARGO_PKG_VERSION"));
 }
 
-fn checked_out() -> Option<String> {
+fn git_revision() -> Option<String> {
     const SOURCES: [&str; 3] = ["..", "../../Cargo.toml", "../../Cargo.lock"];
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;

@@ -59,7 +59,7 @@ pub(crate) fn of_delete(key: &Key, header: &Header) -> Envelope<'static> {
 }
 
 /// Describes a record without its value.
-pub(crate) fn bare<'a>(key: &Key, header: &'a Header) -> Envelope<'a> {
+pub(crate) fn of_header<'a>(key: &Key, header: &'a Header) -> Envelope<'a> {
     let mut envelope = of_delete(key, header);
     if let Content::Value { content_type, size, .. } = &header.content {
         envelope.deleted = false;
@@ -72,7 +72,7 @@ pub(crate) fn bare<'a>(key: &Key, header: &'a Header) -> Envelope<'a> {
 
 /// Includes the value if it was loaded.
 pub(crate) fn of_entry<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
-    let mut envelope = bare(key, &entry.header);
+    let mut envelope = of_header(key, &entry.header);
     if let Content::Value { content_type, hash, .. } = &entry.header.content {
         if form == ContentForm::Hidden {
             // Even the size would tell `true` from `false`.
@@ -80,7 +80,7 @@ pub(crate) fn of_entry<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> En
             envelope.omitted = true;
         } else if let Some(body) = &entry.body {
             (envelope.data, envelope.text, envelope.data_base64) =
-                content((content_type, hash), body, form);
+                content_fields((content_type, hash), body, form);
         }
     }
     envelope
@@ -113,7 +113,7 @@ pub(crate) fn of_read<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Env
 /// Like [`of_read`], but also omits values larger than [`CURRENT_BYTES_MAX`].
 pub(crate) fn of_current<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
     if entry.header.content.size() > CURRENT_BYTES_MAX && form != ContentForm::Hidden {
-        return Envelope { omitted: true, ..bare(key, &entry.header) };
+        return Envelope { omitted: true, ..of_header(key, &entry.header) };
     }
     of_read(key, entry, form)
 }
@@ -143,7 +143,7 @@ pub(crate) fn revision(revision: &kvs_store::Revision, form: ContentForm) -> Rev
     };
     let (content_type, value) = (kind.map(|(it, _)| it), kind.zip(revision.body.as_ref()));
     let (data, text, data_base64) =
-        value.map(|(kind, body)| content(kind, body, form)).unwrap_or_default();
+        value.map(|(kind, body)| content_fields(kind, body, form)).unwrap_or_default();
     RevisionBody {
         uuid: header.version.uuid,
         timestamp: header.version.timestamp,
@@ -183,7 +183,7 @@ pub(crate) fn superseded(item: &Superseded, form: ContentForm) -> SupersededItem
 }
 
 /// Returns the `data`, `text` and `data_base64` fields for a value. Exactly one is `Some`.
-fn content<'a>(
+fn content_fields<'a>(
     (content_type, hash): (&ContentType, &[u8; 32]),
     body: &'a [u8],
     form: ContentForm,
@@ -226,7 +226,7 @@ fn round_trips(json: &RawValue, body: &[u8]) -> bool {
 }
 
 /// Returns the result of a patch, unless it is too large.
-pub(crate) fn patched(value: Option<&Bytes>) -> Option<Cow<'_, RawValue>> {
+pub(crate) fn patch_result(value: Option<&Bytes>) -> Option<Cow<'_, RawValue>> {
     let value = value.filter(|value| value.len() as u64 <= CURRENT_BYTES_MAX)?;
     serde_json::from_slice(value).ok().map(Cow::Borrowed)
 }

@@ -15,7 +15,7 @@ use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_server::node::{self, Ending, MemberTransport, NodeError, NodeParts, Tasks, Transport};
+use kvs_server::node::{self, MemberTransport, NodeError, NodeParts, StopReason, Tasks, Transport};
 use kvs_server::ops::{Handles, Ops};
 use kvs_store::engine::Engine;
 use kvs_store::identity::{Identity, OpenError};
@@ -89,7 +89,7 @@ pub struct Up {
     writer: AbortOnDropHandle<()>,
     process: AbortOnDropHandle<()>,
     /// Set once the process has ended by itself.
-    exit: Arc<OnceLock<Result<Ending, NodeError>>>,
+    exit: Arc<OnceLock<Result<StopReason, NodeError>>>,
     tasks: JoinSet<()>,
     /// Triggers a graceful shutdown.
     stop: CancellationToken,
@@ -140,7 +140,7 @@ impl Up {
     }
 
     /// Returns why the process has ended by itself, if it has.
-    pub fn exit(&self) -> Option<&Result<Ending, NodeError>> {
+    pub fn exit(&self) -> Option<&Result<StopReason, NodeError>> {
         self.exit.get()
     }
 

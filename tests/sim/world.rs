@@ -13,7 +13,7 @@ use kvs_core::proto::reconcile::SessionLimits;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::clock::Source as _;
 use kvs_runtime::config::Config;
-use kvs_server::node::Ending;
+use kvs_server::node::StopReason;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use tokio::sync::watch;
@@ -267,7 +267,7 @@ impl World {
     /// Stops the nodes that have left the cluster.
     fn end_leavers(&mut self) {
         for slot in 0..self.plan.nodes {
-            if let Some(Ok(Ending::Left)) = self.nodes[slot].up.as_ref().and_then(Up::exit) {
+            if let Some(Ok(StopReason::Left)) = self.nodes[slot].up.as_ref().and_then(Up::exit) {
                 self.take_down(slot);
                 self.report(format!("node {slot} has left"));
                 *self.faults.entry("left in order").or_default() += 1;

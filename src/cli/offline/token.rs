@@ -134,7 +134,7 @@ pub(crate) fn token(
 
 /// Generates a private and a public key, in PEM.
 pub(crate) fn make_keys() -> Result<(String, String)> {
-    SigningKey::make()
+    SigningKey::generate()
         .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))
 }
 

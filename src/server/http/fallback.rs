@@ -39,10 +39,10 @@ pub(super) async fn no_such_route(
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Error> {
-    if let Some(redirect) = ui::welcome(&method, &uri, &headers) {
+    if let Some(redirect) = ui::redirect_browser(&method, &uri, &headers) {
         return Ok(redirect);
     }
-    let advice = if let Some(template) = nearest(&clean(uri.path())) {
+    let advice = if let Some(template) = nearest_route(&normalize_path(uri.path())) {
         format!("did you mean `{template}`?")
     } else {
         let all: Vec<_> = ROUTES.iter().map(|route| route.template).collect();
@@ -53,14 +53,14 @@ pub(super) async fn no_such_route(
 }
 
 /// Lowercases the path and strips empty segments and [`API_PREFIXES`].
-fn clean(path: &str) -> String {
+fn normalize_path(path: &str) -> String {
     let path = path.replace("%2F", "/").replace("%2f", "/").to_ascii_lowercase();
     let segments = path.split('/').filter(|segment| !segment.is_empty());
     let rest: Vec<_> = segments.skip_while(|segment| API_PREFIXES.contains(segment)).collect();
     rest.join("/")
 }
 
-fn nearest(path: &str) -> Option<&'static str> {
+fn nearest_route(path: &str) -> Option<&'static str> {
     let head = path.split('/').next().unwrap_or_default();
     let names = || ROUTES.iter().map(|route| route.base().trim_start_matches('/'));
     let template = |name: &str| Some(ROUTES.get(route_index(&format!("/{name}"))?)?.template);
@@ -78,7 +78,7 @@ pub(super) async fn method_not_allowed(_: Anyone, method: Method, path: MatchedP
         Some(route) => {
             let methods: Vec<_> = route.endpoints.iter().map(|(method, _)| *method).collect();
             let methods = methods.join(", ").replace("GET", "GET, HEAD");
-            let instead = instead(route.base(), &method);
+            let instead = method_hint(route.base(), &method);
             format!("`{}` takes {methods}, not {method}{instead}", route.template)
         }
         None => format!("this route does not take {method}; see `Allow`"),
@@ -87,7 +87,7 @@ pub(super) async fn method_not_allowed(_: Anyone, method: Method, path: MatchedP
 }
 
 /// Returns a hint to append to a `method_not_allowed` message.
-fn instead(base: &str, method: &str) -> &'static str {
+fn method_hint(base: &str, method: &str) -> &'static str {
     match (base, method) {
         ("/kv", "POST") => "; PUT writes a value, and POST /cas/{key} swaps one",
         ("/cas", "DELETE") => "; POST it with `\"delete\": true`",

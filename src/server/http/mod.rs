@@ -49,16 +49,16 @@ use crate::ops::Ops;
 /// Returns the whole API as a service.
 pub fn router(ops: Arc<Ops>) -> Router {
     let mut routes = Router::new()
-        .merge(under("/kv", get(kv::get).put(kv::put).patch(kv::patch).delete(kv::delete)))
-        .merge(under("/touch", post(kv::touch)))
-        .merge(under("/cas", get(kv::get_envelope).post(cas::swap)))
+        .merge(route_subtree("/kv", get(kv::get).put(kv::put).patch(kv::patch).delete(kv::delete)))
+        .merge(route_subtree("/touch", post(kv::touch)))
+        .merge(route_subtree("/cas", get(kv::get_envelope).post(cas::swap)))
         .route("/txn", post(txn::txn))
-        .merge(under("/ls", get(range::list)))
-        .merge(under("/scan", get(range::scan).delete(range::delete)))
-        .merge(under("/history", get(history::history)))
-        .merge(under("/superseded", get(superseded::list).delete(superseded::dismiss)))
-        .merge(under("/watch", get(watch::watch)))
-        .merge(under("/rollout", get(rollout::get).post(rollout::heartbeat)))
+        .merge(route_subtree("/ls", get(range::list)))
+        .merge(route_subtree("/scan", get(range::scan).delete(range::delete)))
+        .merge(route_subtree("/history", get(history::history)))
+        .merge(route_subtree("/superseded", get(superseded::list).delete(superseded::dismiss)))
+        .merge(route_subtree("/watch", get(watch::watch)))
+        .merge(route_subtree("/rollout", get(rollout::get).post(rollout::heartbeat)))
         .route("/rollouts", get(rollout::list))
         .route("/cluster", get(cluster::cluster))
         .route("/cluster/sync", post(admin::sync))
@@ -76,7 +76,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .route("/health/strong", get(cluster::strong))
         .route("/metrics", get(cluster::metrics))
         .route("/openapi.json", get(openapi::serve))
-        .merge(under("/ui", get(ui::file)))
+        .merge(route_subtree("/ui", get(ui::file)))
         .nest(consul::BASE, consul::router())
         .method_not_allowed_fallback(fallback::method_not_allowed)
         .fallback(fallback::no_such_route);
@@ -87,7 +87,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
 }
 
 /// Routes `base` and every path under it. A wildcard alone would not match an empty key or prefix.
-fn under(base: &str, methods: MethodRouter<Arc<Ops>>) -> Router<Arc<Ops>> {
+fn route_subtree(base: &str, methods: MethodRouter<Arc<Ops>>) -> Router<Arc<Ops>> {
     Router::new()
         .route(base, methods.clone())
         .route(&format!("{base}/"), methods.clone())

@@ -83,7 +83,7 @@ pub(super) struct Relay {
 
 impl Relay {
     pub(super) fn new(request: &Request, needs_position: bool) -> Self {
-        let headers = pack(request.headers(), |name| REQUEST_HEADERS.contains(&name));
+        let headers = encode_headers(request.headers(), |name| REQUEST_HEADERS.contains(&name));
         Self {
             method: request.method().clone(),
             uri: request.uri().clone(),
@@ -101,7 +101,7 @@ impl Relay {
         is_write: bool,
     ) -> Result<Response, Error> {
         let Self { method, uri, headers, needs_position } = self;
-        let query: Vec<_> = pairs(&uri).filter(|pair| !pair.starts_with("token=")).collect();
+        let query: Vec<_> = query_pairs(&uri).filter(|pair| !pair.starts_with("token=")).collect();
         let target = if query.is_empty() {
             uri.path().to_owned()
         } else {
@@ -119,15 +119,15 @@ impl Relay {
             let detail = "a site forwards at most 32 KiB of headers and a body of 2 MiB; send less";
             return Err(Error::fixed(Code::BodyTooLarge, detail));
         }
-        let (mut hub, position) = ops.open_to_hub(is_write).await?;
+        let (mut hub, position) = ops.open_hub_stream(is_write).await?;
         let ended = hub.ended.clone();
-        let silent = || Error::cut_off("it stopped answering");
+        let silent = || Error::hub_unreachable("it stopped answering");
         for frame in [head.as_slice()].into_iter().chain(body.chunks(CHUNK_BYTES)) {
             let idle = SILENCE_MAX + hub.stream.sending_time(0);
             // The hub does nothing until it has the whole body.
             ops.recheck(caller)?;
             let sent = ended.run_until_cancelled(hub.stream.send_within(frame, idle)).await;
-            sent.ok_or_else(silent)?.map_err(Error::cut_off)?;
+            sent.ok_or_else(silent)?.map_err(Error::hub_unreachable)?;
         }
         let received = ended.run_until_cancelled(receive(ops, caller, hub)).await;
         if !is_write {
@@ -151,7 +151,7 @@ async fn receive(
     caller: &Caller,
     mut hub: HubStream,
 ) -> Option<Result<Response, Error>> {
-    let mut abandoned = pin!(ops.abandoned(caller));
+    let mut abandoned = pin!(ops.await_abort(caller));
     let mut reason = None;
     let head: ResponseHead = loop {
         let idle = SILENCE_MAX + hub.stream.sending_time(0);
@@ -183,7 +183,7 @@ async fn receive(
             _ => Err("the hub's response was cut short"),
         }
     }));
-    let headers = unpack(head.headers);
+    let headers = decode_headers(head.headers);
     let length = headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
     // Consul's API gives 500 for every failure of the quorum.
     let mut has_missed_quorum = matches!(head.status, 500 | 504);
@@ -195,21 +195,24 @@ async fn receive(
                 .is_ok_and(|it| it.code == Code::NoQuorum.info().name);
         body = bytes.into();
     }
-    ops.note_quorum(has_missed_quorum);
+    ops.set_missed_quorum(has_missed_quorum);
     Some(Ok(respond::response(status, headers, body)))
 }
 
-pub(super) fn pairs(uri: &Uri) -> impl Iterator<Item = &str> {
+pub(super) fn query_pairs(uri: &Uri) -> impl Iterator<Item = &str> {
     uri.query().into_iter().flat_map(|query| query.split('&'))
 }
 
-pub(super) fn pack(headers: &HeaderMap, passes: impl Fn(&str) -> bool) -> Vec<(String, String)> {
+pub(super) fn encode_headers(
+    headers: &HeaderMap,
+    passes: impl Fn(&str) -> bool,
+) -> Vec<(String, String)> {
     let passing = headers.iter().filter(|(name, _)| passes(name.as_str()));
     passing
         .map(|(name, it)| (name.to_string(), String::from_utf8_lossy(it.as_bytes()).into()))
         .collect()
 }
 
-pub(super) fn unpack(headers: Vec<(String, String)>) -> HeaderMap {
+pub(super) fn decode_headers(headers: Vec<(String, String)>) -> HeaderMap {
     headers.into_iter().filter_map(|(name, it)| name.parse().ok().zip(it.parse().ok())).collect()
 }

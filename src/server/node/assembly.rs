@@ -98,7 +98,7 @@ pub struct MemberTransport {
 
 /// Why a node has to stop, although nothing has gone wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum StopReason {
     /// It has left its cluster.
     Left,
     /// A repair has replaced its database. It should start again.
@@ -164,7 +164,7 @@ impl Node {
                 let has_departed = has_departed.clone();
                 let channels = MemberChannels { members, syncing, requests, has_departed };
                 start_member(&mut state, &store, &quorum, *transport, channels, &mut tasks);
-                if !was_serving && let Some(wait) = catch_up::begin(&mut state) {
+                if !was_serving && let Some(wait) = catch_up::start_catch_up(&mut state) {
                     tasks.start("the wait to catch up", |stop| async move {
                         stop.run_until_cancelled(wait).await;
                         stop.cancelled().await;
@@ -191,7 +191,7 @@ impl Node {
         });
         let shared = ops.clone();
         tasks.start("the timers of Consul's sessions", |stop| async move {
-            stop.run_until_cancelled(Consul::new(&shared).tend_sessions()).await;
+            stop.run_until_cancelled(Consul::new(&shared).run_session_expiry()).await;
         });
         if let Some(site) = ops.handles().site.clone() {
             let shared = ops.clone();
@@ -209,11 +209,11 @@ impl Node {
     ///
     /// # Errors
     /// Fails if it is a duplicate, or if one of its parts has exited.
-    pub async fn ended(&mut self) -> Result<Ending, NodeError> {
+    pub async fn ended(&mut self) -> Result<StopReason, NodeError> {
         let ending = tokio::select! {
             biased;
-            () = self.has_departed.cancelled() => Ok(Ending::Left),
-            () = &mut self.repaired => Ok(Ending::Repaired),
+            () = self.has_departed.cancelled() => Ok(StopReason::Left),
+            () = &mut self.repaired => Ok(StopReason::Repaired),
             name = self.tasks.first_ended() => Err(NodeError::Ended(name)),
         };
         if self.tasks.is_duplicate.is_cancelled() {
@@ -330,8 +330,8 @@ fn start_member(
 ) {
     let MemberTransport { secret, secret_file, connected, .. } = transport;
     let Handles { config, clock, metrics, me, .. } = &*state;
-    let (known_sender, known) = watch::channel(members::known(store));
-    members.send_replace(members::at_start(me, &known.borrow()));
+    let (known_sender, known) = watch::channel(members::load_known(store));
+    members.send_replace(members::initial_members(me, &known.borrow()));
     let keys = KeyRotation::new(state, store, &secret, secret_file, connected.subscribe());
     let (found_sender, found) = mpsc::channel(INCOMING_MAX);
     let (retire, retired) = mpsc::channel(INCOMING_MAX);
@@ -341,7 +341,7 @@ fn start_member(
         found: found_sender,
         socket: transport.gossip,
         me: me.clone(),
-        keys: keys.shown(),
+        keys: keys.watch_keyring(),
         settings: config.gossip.clone(),
         known: known_sender,
         clock: clock.clone(),
@@ -385,7 +385,7 @@ fn start_member(
     state.waits_for = replication.waits_for.subscribe();
     state.since = gossip.since.subscribe();
     state.seeds = gossip.seeds.subscribe();
-    state.gossip_key = keys.news();
+    state.gossip_key = keys.watch_status();
 
     tasks.start(GOSSIP, |stop| gossip.run(stop));
     tasks.start("gossip key rotation", |stop| keys.run(stop));

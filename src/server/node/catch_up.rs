@@ -74,7 +74,7 @@ fn progress(
 }
 
 /// Starts the wait of a member that has data, unless it is alone. The returned future ends the wait.
-pub(super) fn begin(node: &mut Handles) -> Option<impl Future<Output = ()> + use<>> {
+pub(super) fn start_catch_up(node: &mut Handles) -> Option<impl Future<Output = ()> + use<>> {
     let (members, peers, name) = (node.members.clone(), node.peers.clone(), node.me.name.clone());
     let (clock, limit) = (node.clock.clone(), node.config.sync.catch_up_wait);
     let others = move |waited| {

@@ -39,11 +39,11 @@ pub(super) struct KeyRotation {
     /// The key most recently read from the secret file.
     file: GossipKey,
     in_use: KeysInUse,
-    shown: watch::Sender<Arc<Keyring>>,
+    keyring: watch::Sender<Arc<Keyring>>,
     /// The current file or storage error, or an empty string.
     problem: String,
     /// The status last logged, also shown by `/cluster`. Empty while all members use the same key.
-    said: watch::Sender<String>,
+    status: watch::Sender<String>,
 }
 
 impl KeyRotation {
@@ -68,28 +68,28 @@ impl KeyRotation {
             connected,
             file,
             in_use,
-            shown: watch::channel(Arc::new(Keyring::first(secret))).0,
+            keyring: watch::channel(Arc::new(Keyring::first(secret))).0,
             problem: String::new(),
-            said: watch::Sender::default(),
+            status: watch::Sender::default(),
         };
-        rotation.turn();
+        rotation.rotate();
         rotation
     }
 
-    pub(super) fn shown(&self) -> watch::Receiver<Arc<Keyring>> {
-        self.shown.subscribe()
+    pub(super) fn watch_keyring(&self) -> watch::Receiver<Arc<Keyring>> {
+        self.keyring.subscribe()
     }
 
-    pub(super) fn news(&self) -> watch::Receiver<String> {
-        self.said.subscribe()
+    pub(super) fn watch_status(&self) -> watch::Receiver<String> {
+        self.status.subscribe()
     }
 
     /// Watches the file and the connections until `stop`.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut system = self.store.system_set().watch();
         loop {
-            let keys = self.turn();
-            if let Err(error) = self.keep(keys).await {
+            let keys = self.rotate();
+            if let Err(error) = self.persist(keys).await {
                 self.problem = format!("cannot save the gossip keys: {error}; retrying");
             }
             tokio::select! {
@@ -106,13 +106,13 @@ impl KeyRotation {
     }
 
     /// Advances the rotation if possible and returns the updated keys.
-    fn turn(&mut self) -> GossipKeys {
+    fn rotate(&mut self) -> GossipKeys {
         let mut keys = self.store.system_set().current().gossip_keys.clone();
         keys.introduce(self.file, self.clock.now());
         keys.forget(self.file);
-        let all = self.members_now();
+        let all = self.required_members();
         if let Some(in_use) = keys.in_use(&all).filter(|in_use| *in_use != self.in_use) {
-            self.shown.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
+            self.keyring.send_replace(Arc::new(Keyring::new(&in_use, self.cluster_id)));
             self.in_use = in_use;
         }
         // A new node may learn of a rotation before it has any connections, and must not complete it
@@ -122,15 +122,15 @@ impl KeyRotation {
             keys.confirm(self.me, &self.in_use, &all);
         }
         self.metrics.gossip_keys.set(i64::from(keys.is_changing()) + 1);
-        self.tell(&keys, &all);
+        self.report_status(&keys, &all);
         keys
     }
 
-    async fn keep(&self, keys: GossipKeys) -> Result<(), WriteError> {
+    async fn persist(&self, keys: GossipKeys) -> Result<(), WriteError> {
         if keys == self.store.system_set().current().gossip_keys {
             return Ok(());
         }
-        let members = self.members_now();
+        let members = self.required_members();
         let change = self.store.system_set().change(|set, _| {
             set.gossip_keys.unite(&keys, Timestamp::MAX, &members);
             set.gossip_keys.forget(self.file);
@@ -140,7 +140,7 @@ impl KeyRotation {
 
     /// Returns the members that must confirm a rotation. One that is away could be a thief, and is
     /// not waited for. It gets the new key when it next passes TLS.
-    fn members_now(&self) -> BTreeSet<NodeId> {
+    fn required_members(&self) -> BTreeSet<NodeId> {
         self.connected.borrow().keys().copied().chain([self.me]).collect()
     }
 
@@ -161,7 +161,7 @@ impl KeyRotation {
     }
 
     /// Logs and publishes the rotation status if it has changed.
-    fn tell(&self, keys: &GossipKeys, all: &BTreeSet<NodeId>) {
+    fn report_status(&self, keys: &GossipKeys, all: &BTreeSet<NodeId>) {
         let text = if !self.problem.is_empty() {
             self.problem.clone()
         } else if keys.is_changing() {
@@ -174,7 +174,7 @@ impl KeyRotation {
         } else {
             String::new()
         };
-        if text == *self.said.borrow() {
+        if text == *self.status.borrow() {
             return;
         }
         match text.as_str() {
@@ -182,7 +182,7 @@ impl KeyRotation {
             text if keys.is_changing() && self.problem.is_empty() => tracing::info!("{text}"),
             text => tracing::warn!("{text}"),
         }
-        self.said.send_replace(text);
+        self.status.send_replace(text);
     }
 
     fn names(&self, ids: &BTreeSet<NodeId>) -> String {
@@ -201,7 +201,7 @@ impl KeyRotation {
 /// Fails if the file is unreadable or invalid.
 pub fn read_secret(config: &Config) -> Result<Secret, NodeError> {
     let secret = secret_in_file(config)?;
-    process::warn_if_open(key_file(config), "the cluster secret");
+    process::warn_if_accessible(key_file(config), "the cluster secret");
     Ok(secret)
 }
 

@@ -26,7 +26,7 @@ const LINES_MAX: usize = 20;
 const ALONE_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Loads the members saved by the previous run. Returns an empty list if they cannot be read.
-pub(super) fn known(store: &Store) -> Vec<KnownMember> {
+pub(super) fn load_known(store: &Store) -> Vec<KnownMember> {
     store.members().unwrap_or_else(|error| {
         tracing::warn!(%error, "cannot read the saved member list; joining through the seeds");
         Vec::new()
@@ -35,7 +35,7 @@ pub(super) fn known(store: &Store) -> Vec<KnownMember> {
 
 /// Returns the member list to use until gossip starts. It includes the `known` members so that the
 /// node doesn't briefly assume it is the only one.
-pub(super) fn at_start(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
+pub(super) fn initial_members(me: &Member, known: &[KnownMember]) -> Vec<(Member, MemberState)> {
     let others = known.iter().filter(|known| known.member.id != me.id);
     let state = |known: &KnownMember| if known.state.is_up() { Down } else { known.state };
     let others = others.map(|known| (known.member.clone(), state(known)));
@@ -122,14 +122,19 @@ pub(super) fn log_changes(
 
             let off = store.clocks().error();
             metrics.clock_skewed.set(i64::from(off.is_some()));
-            let mut lines = Vec::from_iter(logged.disagrees(off));
+            let mut lines = Vec::from_iter(logged.on_clock_error(off));
             for (member, state) in &others {
                 let skew_ms = peers.get(&member.id).and_then(|peer| peer.clock_skew_ms);
-                lines.extend(logged.changed(member, *state, now));
-                lines.extend(logged.skewed(member, skew_ms, drift_max));
+                lines.extend(logged.on_state(member, *state, now));
+                lines.extend(logged.on_skew(member, skew_ms, drift_max));
             }
             let alone = !others.iter().any(|(_, state)| state.is_up());
-            lines.extend(logged.alone(alone, &seeds.borrow(), config.sync.bootstrap_wait, now));
+            lines.extend(logged.on_isolation(
+                alone,
+                &seeds.borrow(),
+                config.sync.bootstrap_wait,
+                now,
+            ));
 
             let further = lines.len().saturating_sub(LINES_MAX);
             lines.truncate(LINES_MAX);
@@ -149,7 +154,7 @@ pub(super) fn log_changes(
 }
 
 impl Logged {
-    fn changed(&mut self, member: &Member, state: MemberState, now: Instant) -> Option<LogLine> {
+    fn on_state(&mut self, member: &Member, state: MemberState, now: Instant) -> Option<LogLine> {
         let Member { name, id, gossip, started_at, .. } = member;
         // A suspicion is not worth logging unless the member turns out to be down.
         let state = if state == Suspect { Alive } else { state };
@@ -190,7 +195,7 @@ impl Logged {
     }
 
     /// Returns a line when the local clock turns out to be wrong, or has been corrected.
-    fn disagrees(&mut self, off: Option<String>) -> Option<LogLine> {
+    fn on_clock_error(&mut self, off: Option<String>) -> Option<LogLine> {
         if std::mem::replace(&mut self.clock_off, off.is_some()) == off.is_some() {
             return None;
         }
@@ -201,7 +206,12 @@ impl Logged {
         ))
     }
 
-    fn skewed(&mut self, member: &Member, skew_ms: Option<i64>, most: Duration) -> Option<LogLine> {
+    fn on_skew(
+        &mut self,
+        member: &Member,
+        skew_ms: Option<i64>,
+        most: Duration,
+    ) -> Option<LogLine> {
         let last = self.members.get_mut(&member.id)?;
         let skew_ms = skew_ms?;
         let is_skewed = Duration::from_millis(skew_ms.unsigned_abs()) > most;
@@ -223,7 +233,7 @@ impl Logged {
         )))
     }
 
-    fn alone(
+    fn on_isolation(
         &mut self,
         alone: bool,
         seeds: &[SeedAnswer],
@@ -294,7 +304,7 @@ mod tests {
         let mut now = Clock::system().instant();
         let mut say = |started, state, after_s| {
             now += Duration::from_secs(after_s);
-            text(logged.changed(&member(started), state, now))
+            text(logged.on_state(&member(started), state, now))
                 .replace(" (00000000-0000-0000-0000-000000000002) at 10.0.0.1:7946", "")
         };
         assert_eq!(say(1, Alive, 0), "member n2 is up");
@@ -314,8 +324,8 @@ mod tests {
         let mut logged = Logged::default();
         let n2 = member(1);
         let most = Duration::from_secs(60);
-        logged.changed(&n2, Alive, Clock::system().instant());
-        let mut say = |skew| text(logged.skewed(&n2, skew, most));
+        logged.on_state(&n2, Alive, Clock::system().instant());
+        let mut say = |skew| text(logged.on_skew(&n2, skew, most));
         assert_eq!(say(Some(59_000)), "");
         assert!(say(Some(-3_600_000)).contains("is 3600 s behind this node's"));
         assert_eq!((say(Some(-3_600_000)), say(None)), (String::new(), String::new()));
@@ -336,7 +346,7 @@ mod tests {
         let wait = Duration::from_secs(10);
         let mut say = |alone, seconds| {
             let now = start + Duration::from_secs(seconds);
-            text(logged.alone(alone, &seeds, wait, now))
+            text(logged.on_isolation(alone, &seeds, wait, now))
         };
         assert_eq!(say(true, 0), "");
         let line = say(true, 10);

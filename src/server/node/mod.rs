@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use crate::http::{self, Https};
 use crate::ops::PublicKeys;
 use assembly::INCOMING_MAX;
-pub use assembly::{Ending, MemberTransport, Node, NodeParts, Tasks, Transport};
+pub use assembly::{MemberTransport, Node, NodeParts, StopReason, Tasks, Transport};
 pub use gossip_keys::{SecretFile, read_secret};
 use kvs_cluster::gossip::GossipSocket;
 use kvs_cluster::peer::{BoundSocket, Endpoint, SiteDialer};
@@ -109,7 +109,7 @@ impl NodeError {
 /// # Errors
 /// Fails if the node cannot start or one of its parts exits unexpectedly.
 pub async fn run(mut config: Config, join: Option<Join>) -> Result<(), NodeError> {
-    let data_files_max = process::share_descriptors(&mut config.limits)?;
+    let data_files_max = process::budget_descriptors(&mut config.limits)?;
     let mut signals = Signals::new()?;
     let clock = Clock::system();
     let mut sockets = bind_cluster(&config, &clock)?;
@@ -154,7 +154,7 @@ enum End {
 }
 
 /// Waits until a host name resolves that did not at startup.
-async fn resolved(config: &Arc<Config>) -> Config {
+async fn await_resolution(config: &Arc<Config>) -> Config {
     while !config.unresolved.is_empty() {
         tokio::time::sleep(RESOLVE_PAUSE).await;
         let config = Arc::clone(config);
@@ -221,7 +221,7 @@ async fn serve(
     let (listener, socket) = spare.register()?;
     let http_address = listener.local_addr()?;
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
-    let me = describe(config, &store, clock.now(), http_address, bound);
+    let me = own_member(config, &store, clock.now(), http_address, bound);
     // Unlike a thread of its own, a blocking task is awaited when the runtime shuts down.
     let mut writer = tokio::task::spawn_blocking(|| writer.run_blocking());
     if join.is_some() {
@@ -266,23 +266,23 @@ async fn serve(
     let reloaded = Arc::default();
     reload.push(Arc::clone(&reloaded));
     tasks.start("the systemd notifier", |stop| process::report_status(ops.clone(), reloaded, stop));
-    let addresses = process::listening(config, &me, http_address, bound);
+    let addresses = process::log_addresses(config, &me, http_address, bound);
     tasks.start("the ready line", |stop| {
-        process::announce(addresses, ops.clone(), has_announced.clone(), stop)
+        process::announce_ready(addresses, ops.clone(), has_announced.clone(), stop)
     });
     let mut is_signalled = false;
     let mut ended = tokio::select! {
         biased;
-        () = signals.stop(&reload) => {
+        () = signals.await_stop(&reload) => {
             is_signalled = true;
             Ok(End::Stop)
         }
         // On any other end, this closes the spare, so that new connections are refused at once.
         ended = async { (node.ended().await, spare) } => match ended {
-            (Ok(Ending::Repaired), spare) => Ok(End::Restart(spare)),
+            (Ok(StopReason::Repaired), spare) => Ok(End::Restart(spare)),
             (ended, _) => ended.map(|_| End::Stop),
         },
-        next = resolved(config) => Ok(End::Resolved(Box::new(next))),
+        next = await_resolution(config) => Ok(End::Resolved(Box::new(next))),
         _ = &mut writer => Err(NodeError::Ended(WRITER)),
     };
     match ended {
@@ -300,14 +300,14 @@ async fn serve(
     if !is_signalled {
         tokio::select! {
             biased;
-            () = signals.stop(&reload) => ended = ended.and(Ok(End::Stop)),
+            () = signals.await_stop(&reload) => ended = ended.and(Ok(End::Stop)),
             stopped = &mut shut_down => return stopped.and(ended),
         }
         tracing::info!("{STOPPING}");
     }
     tokio::select! {
         biased;
-        () = signals.stop(&reload) => ended,
+        () = signals.await_stop(&reload) => ended,
         stopped = shut_down => stopped.and(ended),
     }
 }
@@ -416,7 +416,7 @@ fn open_store(
         opened => opened,
     };
     let opened = opened.map_err(|error| failed(error.to_string()))?;
-    process::warn_if_open(dir, "all of this node's data, including deleted values");
+    process::warn_if_accessible(dir, "all of this node's data, including deleted values");
     Ok(opened)
 }
 
@@ -453,7 +453,7 @@ pub fn store_settings(config: &Config, secret: Option<&Secret>, join: Option<&Jo
 
 /// Builds this node's member entry. Advertised addresses default to the `bound` gossip and peer
 /// addresses.
-fn describe(
+fn own_member(
     config: &Config,
     store: &Store,
     started_at: Timestamp,

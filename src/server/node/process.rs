@@ -39,7 +39,7 @@ pub(super) fn boot_id(clock: &Clock) -> String {
 }
 
 /// Warns if other users can access `path`. `what` describes its contents.
-pub(super) fn warn_if_open(path: &Path, what: &str) {
+pub(super) fn warn_if_accessible(path: &Path, what: &str) {
     if let Some(mode) = world_accessible_mode(path) {
         let path = path.display();
         tracing::warn!(
@@ -50,12 +50,12 @@ pub(super) fn warn_if_open(path: &Path, what: &str) {
 
 /// Raises the open file limit to its maximum and lowers the connection limits to fit. Returns the
 /// number of data files that may stay open, or an error if the limit is too low to run at all.
-pub(super) fn share_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeError> {
+pub(super) fn budget_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeError> {
     let connections_wanted = limits.connections_max;
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let raised = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
     let limit = if raised.is_ok() { maximum } else { current };
-    let data_files = share(limit.unwrap_or(u64::MAX), limits)?;
+    let data_files = split_descriptors(limit.unwrap_or(u64::MAX), limits)?;
     if limits.connections_max < connections_wanted {
         tracing::warn!(
             "limits.connections_max is {connections_wanted}, but the limit of {} open files \
@@ -63,14 +63,14 @@ pub(super) fn share_descriptors(limits: &mut LimitsConfig) -> Result<u32, NodeEr
              LimitNOFILE or Docker's `--ulimit nofile`), or lower limits.connections_max",
             limit.unwrap_or(u64::MAX),
             limits.connections_max,
-            needed(connections_wanted),
+            descriptors_needed(connections_wanted),
         );
     }
     Ok(data_files)
 }
 
 /// Allocates about a third of the descriptors to data files and the rest to connections.
-fn share(limit: u64, limits: &mut LimitsConfig) -> Result<u32, NodeError> {
+fn split_descriptors(limit: u64, limits: &mut LimitsConfig) -> Result<u32, NodeError> {
     let needed = OTHER_FILES + DATA_FILES_MIN + CONNECTIONS_MIN;
     if limit < needed {
         let text = format!(
@@ -91,7 +91,7 @@ fn share(limit: u64, limits: &mut LimitsConfig) -> Result<u32, NodeError> {
 }
 
 /// Returns the file limit needed for `connections`, overestimating by at most one.
-fn needed(connections: usize) -> u64 {
+fn descriptors_needed(connections: usize) -> u64 {
     let connections = connections as u64;
     let data_files = connections.div_ceil(2).clamp(DATA_FILES_MIN, DATA_FILES_MAX);
     OTHER_FILES + connections + data_files
@@ -114,7 +114,7 @@ impl Signals {
     }
 
     /// Waits for SIGTERM or SIGINT, notifying `reload` of any SIGHUP in the meantime. Cancel-safe.
-    pub(super) async fn stop(&mut self, reload: &[Arc<Notify>]) {
+    pub(super) async fn await_stop(&mut self, reload: &[Arc<Notify>]) {
         loop {
             tokio::select! {
                 biased;
@@ -184,8 +184,8 @@ pub(super) async fn report_status(ops: Arc<Ops>, reload: Arc<Notify>, stop: Canc
     }
 }
 
-/// Logs the bound addresses and the node id, and returns the same text for [`announce`].
-pub(super) fn listening(
+/// Logs the bound addresses and the node id, and returns the same text for [`announce_ready`].
+pub(super) fn log_addresses(
     config: &Config,
     me: &Member,
     http: SocketAddr,
@@ -218,7 +218,7 @@ pub(super) fn listening(
 
 /// Prints the ready line once the node is serving, then waits for `stop`. This is the only output
 /// on stdout, and scripts parse it, so a restart within the process only logs it.
-pub(super) async fn announce(
+pub(super) async fn announce_ready(
     addresses: String,
     ops: Arc<Ops>,
     has_announced: Arc<AtomicBool>,
@@ -258,7 +258,7 @@ mod tests {
 
     fn split(limit: u64, connections_max: usize) -> Result<(u32, usize), NodeError> {
         let mut limits = LimitsConfig { connections_max, ..Config::defaults().unwrap().limits };
-        Ok((share(limit, &mut limits)?, limits.connections_max))
+        Ok((split_descriptors(limit, &mut limits)?, limits.connections_max))
     }
 
     #[test]
@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn the_recommended_descriptor_limit_is_just_enough() {
         for wanted in [16, 17, 64, 65, 100, 1024, 2048, 2049, 16_384] {
-            let limit = needed(wanted);
+            let limit = descriptors_needed(wanted);
             assert_eq!(split(limit, wanted).unwrap().1, wanted);
             let less = split(limit - 2, wanted).map_or(0, |(_, connections)| connections);
             assert!(less < wanted, "{wanted}");

@@ -42,7 +42,7 @@ impl<'a> Backups<'a> {
         node.store.check_readiness(ReadyFor::FullCopy, *node.syncing.borrow())?;
         let began = node.clock.instant();
         let snapshot = node.store.disk().snapshot().await?;
-        let made = snapshot.save(dir.join(path), scheduled, self.ask_voters().await).await?;
+        let made = snapshot.save(dir.join(path), scheduled, self.confirm_groups().await).await?;
         node.backups.send_modify(|state| state.made_at = Some(made.made_at));
         let took = node.clock.instant() - began;
         tracing::info!(path, keys = made.keys, bytes = made.bytes(), ?took, "made a backup");
@@ -52,7 +52,7 @@ impl<'a> Backups<'a> {
         Ok(made)
     }
 
-    async fn ask_voters(self) -> Groups {
+    async fn confirm_groups(self) -> Groups {
         let node = &self.ops.node;
         if self.ops.is_site() {
             // It cannot ask, so none of its groups counts as whole.

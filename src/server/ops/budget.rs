@@ -37,19 +37,19 @@ impl Budget {
         Self { left: Arc::new(Semaphore::new(size.clamp(1, Semaphore::MAX_PERMITS))), size }
     }
 
-    pub(super) fn left(&self) -> usize {
+    pub(super) fn available(&self) -> usize {
         self.left.available_permits()
     }
 
     /// Takes `amount` if that needs no waiting.
-    pub(super) fn try_take(&self, amount: usize) -> Option<Permit> {
+    pub(super) fn try_acquire(&self, amount: usize) -> Option<Permit> {
         let taken = Arc::clone(&self.left).try_acquire_many_owned(self.capped(amount)).ok()?;
         Some(Permit(Some(taken)))
     }
 
     /// Takes `amount`, or fails with `overloaded` after [`PERMIT_WAIT`].
-    pub(super) async fn take(&self, amount: usize) -> Result<Permit, Error> {
-        if let Some(permit) = self.try_take(amount) {
+    pub(super) async fn acquire(&self, amount: usize) -> Result<Permit, Error> {
+        if let Some(permit) = self.try_acquire(amount) {
             return Ok(permit);
         }
         let taken = Arc::clone(&self.left).acquire_many_owned(self.capped(amount));
@@ -95,7 +95,7 @@ impl<K: Hash + Eq> Shares<K> {
         Self { size, in_use: Mutex::default() }
     }
 
-    pub(super) fn of(&self, owner: K) -> Budget {
+    pub(super) fn budget_for(&self, owner: K) -> Budget {
         let mut in_use = self.in_use.lock();
         if let Some(left) = in_use.get(&owner).and_then(Weak::upgrade) {
             return Budget { left, size: self.size };
@@ -120,23 +120,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_budget_is_shared_waited_for_and_returned() {
         let budget = Budget::new(10);
-        let mut most = budget.take(9).await.unwrap();
-        assert_eq!(budget.take(2).await.unwrap_err().code, Code::Overloaded);
+        let mut most = budget.acquire(9).await.unwrap();
+        assert_eq!(budget.acquire(2).await.unwrap_err().code, Code::Overloaded);
         most.shrink(2);
-        assert_eq!(budget.left(), 8);
+        assert_eq!(budget.available(), 8);
         drop(most);
-        assert_eq!(budget.take(100).await.unwrap().amount(), 10, "never more than the budget");
-        assert_eq!(budget.left(), 10);
+        assert_eq!(budget.acquire(100).await.unwrap().amount(), 10, "never more than the budget");
+        assert_eq!(budget.available(), 10);
     }
 
     #[test]
     fn a_share_is_remembered_only_while_it_is_in_use() {
         let shares = Shares::new(1);
-        let _held = shares.of(0).try_take(1).unwrap();
+        let _held = shares.budget_for(0).try_acquire(1).unwrap();
         for owner in 1..1000 {
-            shares.of(owner).try_take(1).unwrap();
+            shares.budget_for(owner).try_acquire(1).unwrap();
         }
-        assert!(shares.of(0).try_take(1).is_none());
+        assert!(shares.budget_for(0).try_acquire(1).is_none());
         assert!(shares.in_use.lock().len() < 100);
     }
 }

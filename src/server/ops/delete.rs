@@ -42,7 +42,7 @@ impl Ops {
                 deleted += steps.await??;
             }
         }
-        Ok((deleted, Seen::so_far(self.store())))
+        Ok((deleted, Seen::all_own_writes(self.store())))
     }
 }
 
@@ -55,7 +55,7 @@ async fn delete_atomically(
     let keys_max = ops.config().limits.range_operations_max;
     // The writer goes through the whole range while all other writes wait. So it is given one such
     // delete at a time, and none that the Merkle tree already shows to be in vain.
-    let turn = Arc::clone(&ops.atomic_delete).lock_owned().await;
+    let guard = Arc::clone(&ops.atomic_delete).lock_owned().await;
     let tag = ops.store().range_tag(&prefix).await?;
     if ops.store().count(Scope::Below(prefix.clone())).await? > keys_max {
         return Err(too_large(keys_max));
@@ -63,7 +63,7 @@ async fn delete_atomically(
     if matches!((&tags, tag), (Tags::These(tags), Some(tag)) if !tags.contains(&tag)) {
         return Err(range_changed());
     }
-    let delete = DeleteAtomically { prefix, tags, keys_max, turn };
+    let delete = DeleteAtomically { prefix, tags, keys_max, guard };
     let deleted = ops.commit(caller, delete, WriteOptions::default());
     deleted.await?.map_err(|error| match error {
         WriteError::PreconditionFailed { .. } => range_changed(),

@@ -112,7 +112,7 @@ impl Error {
         Self { detail: detail.into(), ..Self::fixed(code, "") }
     }
 
-    pub(super) fn since(self, position: FeedPosition) -> Self {
+    pub(super) fn read_at(self, position: FeedPosition) -> Self {
         Self { position: Some(position), ..self }
     }
 
@@ -131,7 +131,7 @@ impl Error {
     }
 
     /// For a site's request that has not changed anything at its hub.
-    pub(crate) fn cut_off(why: impl Display) -> Self {
+    pub(crate) fn hub_unreachable(why: impl Display) -> Self {
         let detail = format!(
             "this site needs its hub for strong keys ({why}); nothing was changed. To read the \
              site's copy, add `consistency=local`, or `stale` under /v1"

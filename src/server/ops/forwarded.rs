@@ -71,7 +71,8 @@ impl SiteLimits {
         site: Arc<SiteRecord>,
         body_bytes: usize,
     ) -> Result<ForwardedRequest, Error> {
-        let memory = self.memory.of(site.id).try_take(body_bytes.saturating_add(REQUEST_BYTES));
+        let memory =
+            self.memory.budget_for(site.id).try_acquire(body_bytes.saturating_add(REQUEST_BYTES));
         let detail = "this site has too many requests in progress at its hub; retry with backoff";
         let memory = memory.ok_or(Error::fixed(Code::Overloaded, detail))?;
         Ok(ForwardedRequest { site, _memory: memory })
@@ -87,7 +88,7 @@ impl ForwardedRequest {
 }
 
 /// Estimates how much a patch can add to a value. Only a copy adds more than the patch contains.
-fn growth(patch: &Patch) -> usize {
+fn estimate_growth(patch: &Patch) -> usize {
     let is_copy = |operation: &PatchOperation| matches!(operation, PatchOperation::Copy(..));
     match patch {
         Patch::Operations(all) if all.iter().any(is_copy) => STRONG_VALUE_BYTES_MAX,
@@ -103,9 +104,11 @@ impl ClientConnection for CancellationToken {
 
 impl Ops {
     /// One list keeps many reads in flight on the voters, so a site gets one at a time.
-    pub(super) async fn turn_to_list(&self, caller: &Caller) -> Result<Permit, Error> {
+    pub(super) async fn acquire_list_permit(&self, caller: &Caller) -> Result<Permit, Error> {
         match caller.forwarded() {
-            Some(forwarded) => self.site_limits.listing.of(forwarded.site.id).take(1).await,
+            Some(forwarded) => {
+                self.site_limits.listing.budget_for(forwarded.site.id).acquire(1).await
+            }
             None => Ok(Permit::default()),
         }
     }
@@ -113,7 +116,7 @@ impl Ops {
     /// Waits until a site may make a strong request that has a uuid, and whose response has this many
     /// `results`. A register remembers 10,000 responses, and turns away any uuid that is older than
     /// one it has forgotten. So a flood could make other clients' writes fail.
-    pub(super) async fn pace_uuid(
+    pub(super) async fn throttle_uuid_request(
         &self,
         caller: &Caller,
         results: usize,
@@ -128,7 +131,7 @@ impl Ops {
         let cost = REMEMBER_EVERY * u32::try_from(responses).unwrap_or(u32::MAX);
         let rested_at =
             self.site_limits.rested_at.lock().entry(forwarded.site.id).or_default().clone();
-        let turn = async {
+        let throttle = async {
             let mut rested_at = rested_at.lock().await;
             let now = self.clock().instant();
             let debt = rested_at.unwrap_or(now).saturating_duration_since(now) + cost;
@@ -139,8 +142,8 @@ impl Ops {
         };
         tokio::select! {
             biased;
-            () = turn => Ok(()),
-            why = self.interrupted(caller) => Err(why),
+            () = throttle => Ok(()),
+            why = self.await_interruption(caller) => Err(why),
         }
     }
 
@@ -180,7 +183,7 @@ impl Ops {
                     body.len()
                 }
                 Change::Patch(change) => {
-                    let added = growth(&change.patch);
+                    let added = estimate_growth(&change.patch);
                     let current = self.store().head(key).await?;
                     let current = current.map_or(0, |header| header.content.size());
                     sizes.push((key, current + added as u64));
@@ -197,10 +200,10 @@ impl Ops {
         if bytes > STRONG_BYTES_MAX {
             return Err(STRONG_FULL.with(Extra::Lasting));
         }
-        let writing = self.site_limits.writing.of(forwarded.site.id);
+        let writing = self.site_limits.writing.budget_for(forwarded.site.id);
         // Reserving before counting lets concurrent writes see each other.
-        let permit = writing.try_take(bytes).ok_or(STRONG_FULL)?;
-        let room = writing.left();
+        let permit = writing.try_acquire(bytes).ok_or(STRONG_FULL)?;
+        let room = writing.available();
         let mut stored = 0;
         for part in caller.as_node().writable_parts(&(&Prefix::strong()).into()) {
             let replaced = replaced.clone();

@@ -46,7 +46,7 @@ impl<'a> Gate<'a> {
             let scope = self.ops.store().served_scope();
             caller.bounds = Some(Arc::new(Bounds::Own { scope, syncing }));
         }
-        Ok(self.attribute(caller, author))
+        Ok(self.with_author(caller, author))
     }
 
     /// Admits a site's request before its body is read. Cancelling `left` ends any waiting.
@@ -64,7 +64,7 @@ impl<'a> Gate<'a> {
     }
 
     /// Names the caller's writes in the audit log, if there is one, and charges them to its site.
-    pub(crate) fn attribute(self, mut caller: Caller, mut author: Author) -> Caller {
+    pub(crate) fn with_author(self, mut caller: Caller, mut author: Author) -> Caller {
         author.site_id = caller.site().map(|site| site.id);
         if self.is_audited() || author.site_id.is_some() {
             caller.author = Some(Arc::new(with_claims(author, caller.claims())));
@@ -73,11 +73,11 @@ impl<'a> Gate<'a> {
     }
 
     /// Admits a request that needs no token, or fails with `rate_limited`.
-    pub(crate) fn admit_anyone(self, address: Option<IpAddr>) -> Result<(), Error> {
-        self.ops.access.admit_anyone(address)
+    pub(crate) fn admit_anonymous(self, address: Option<IpAddr>) -> Result<(), Error> {
+        self.ops.access.admit_anonymous(address)
     }
 
-    pub(crate) fn asks_for_tokens(self) -> bool {
+    pub(crate) fn requires_tokens(self) -> bool {
         self.ops.node.keys.is_some()
     }
 

@@ -28,7 +28,7 @@ pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
 const ENTRY_BYTES: usize = 256;
 
 /// Returns the name to list a key under, or `None` to leave it out.
-pub(super) type Naming = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
+pub(super) type KeyNamer = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
 
 /// Reads whole ranges. On this node, each is one snapshot, except for large values.
 pub(super) struct RangeReader<'a> {
@@ -38,7 +38,7 @@ pub(super) struct RangeReader<'a> {
     pub(super) parts: Vec<Scope>,
     pub(super) consistency: Consistency,
     pub(super) with_values: bool,
-    /// Whether the voters have to answer [promptly](Ops::promptly).
+    /// Whether the voters have to answer [promptly](Ops::with_short_timeout).
     pub(super) is_urgent: bool,
 }
 
@@ -52,7 +52,7 @@ pub(super) struct WholeRange {
 
 /// A range for a response that has no pages.
 #[derive(Default)]
-pub(super) struct Gathered {
+pub(super) struct NamedRange {
     /// The first key of each name.
     pub(super) entries: BTreeMap<String, (Key, Entry)>,
     /// Covers the key and version of everything that has a name, in whichever order they came.
@@ -106,14 +106,17 @@ impl RangeReader<'_> {
     }
 
     /// Reads the keys that have a name, or fails with `body_too_large` beyond `limits.body_bytes_max`.
-    pub(super) async fn gather(&self, naming: &Naming) -> Result<Reserved<Gathered>, Error> {
+    pub(super) async fn read_range(
+        &self,
+        naming: &KeyNamer,
+    ) -> Result<Reserved<NamedRange>, Error> {
         let most = self.ops.config().limits.body_bytes_max;
-        let _turn = self.ops.turn_to_list(self.caller).await?;
+        let _permit = self.ops.acquire_list_permit(self.caller).await?;
         let found = self.ops.memory.responses.read_within(
             self.caller.address,
             0..=most,
             |limit| CONTENT_FACTOR * limit,
-            |limit| self.gather_within(Arc::clone(naming), limit),
+            |limit| self.read_range_within(Arc::clone(naming), limit),
         );
         let Some((found, permit)) = found.await? else {
             let detail = format!(
@@ -125,9 +128,13 @@ impl RangeReader<'_> {
         Ok(Reserved::new(found, text_bytes, permit))
     }
 
-    async fn gather_within(&self, naming: Naming, limit: usize) -> Result<Option<Gathered>, Error> {
+    async fn read_range_within(
+        &self,
+        naming: KeyNamer,
+        limit: usize,
+    ) -> Result<Option<NamedRange>, Error> {
         let with_values = self.with_values;
-        let add = move |found: &mut Gathered, key: Key, entry: Entry| {
+        let add = move |found: &mut NamedRange, key: Key, entry: Entry| {
             let Some(name) = naming(&key) else { return };
             found.digest ^= short_hash(&[key.as_bytes(), entry.header.version.uuid.as_bytes()]);
             if let Vacant(place) = found.entries.entry(name) {
@@ -157,14 +164,14 @@ impl RangeReader<'_> {
     }
 
     /// Reads everything from the quorum, or returns `None` if that is too much.
-    pub(super) async fn whole(&self) -> Result<Option<WholeRange>, Error> {
+    pub(super) async fn read_whole(&self) -> Result<Option<WholeRange>, Error> {
         debug_assert_eq!(self.consistency, Consistency::Quorum, "the store has its own pages");
-        let _turn = self.ops.turn_to_list(self.caller).await?;
+        let _permit = self.ops.acquire_list_permit(self.caller).await?;
         let found = self.ops.memory.responses.read_within(
             self.caller.address,
             WHOLE_BYTES_MIN..=self.ops.config().limits.body_bytes_max,
             |limit| if self.with_values { limit } else { 0 },
-            |limit| self.whole_within(limit),
+            |limit| self.read_whole_within(limit),
         );
         let found = found.await?.filter(|(range, _)| range.entries.len() <= WHOLE_KEYS_MAX);
         let Some((mut range, permit)) = found else { return Ok(None) };
@@ -178,7 +185,7 @@ impl RangeReader<'_> {
     }
 
     /// Stops at the first key too many. Returns `None` if a higher limit on bytes may help.
-    async fn whole_within(&self, limit: usize) -> Result<Option<WholeRange>, Error> {
+    async fn read_whole_within(&self, limit: usize) -> Result<Option<WholeRange>, Error> {
         let caller = self.caller.clone();
         let add = move |range: &mut WholeRange, key: Key, entry: Entry| {
             // The parts are not enough: no site may see the Consul sessions, whatever its scope.
@@ -195,8 +202,8 @@ impl RangeReader<'_> {
 
     /// Reads one key for each of the first names from the quorum, and returns how many of them make
     /// a page. If the range goes on, there is one more. `naming` has to keep the order of the keys.
-    /// The caller must have its [turn](Ops::turn_to_list).
-    pub(super) async fn page(
+    /// The caller must have its [permit](Ops::acquire_list_permit).
+    pub(super) async fn read_page(
         &self,
         after: Option<&Key>,
         naming: impl Fn(&Key) -> Option<String>,
@@ -242,8 +249,10 @@ impl RangeReader<'_> {
                     self.ops.store().fold(part.clone(), with_values, found, visit.clone()).await?;
                 continue;
             }
-            let mut pages = self.ask(strong_pages(self.ops, part, None)).await?;
-            while let Some(page) = self.ask(async { pages.next().await.transpose() }).await? {
+            let mut pages = self.await_quorum(strong_pages(self.ops, part, None)).await?;
+            while let Some(page) =
+                self.await_quorum(async { pages.next().await.transpose() }).await?
+            {
                 for (key, entry) in page.values {
                     if visit(&mut found, key, entry).is_break() {
                         return Ok(found);
@@ -254,8 +263,11 @@ impl RangeReader<'_> {
         Ok(found)
     }
 
-    async fn ask<T>(&self, read: impl Future<Output = Result<T, QuorumError>>) -> Result<T, Error> {
-        if self.is_urgent { self.ops.promptly(read).await } else { Ok(read.await?) }
+    async fn await_quorum<T>(
+        &self,
+        read: impl Future<Output = Result<T, QuorumError>>,
+    ) -> Result<T, Error> {
+        if self.is_urgent { self.ops.with_short_timeout(read).await } else { Ok(read.await?) }
     }
 }
 
@@ -277,7 +289,7 @@ pub(super) async fn strong_pages<'a>(
 }
 
 /// Lists every key under its own name.
-pub(super) fn by_key() -> Naming {
+pub(super) fn by_key() -> KeyNamer {
     Arc::new(|key| Some(key.to_string()))
 }
 

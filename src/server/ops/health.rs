@@ -19,7 +19,7 @@ use kvs_core::model::{Key, Prefix};
 use kvs_core::proto::site::SiteFault;
 use kvs_store::{NotReady, ReadyFor, StorageError, StorageFault};
 
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// A follower that is merely being restarted misses fewer.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
 
@@ -37,7 +37,11 @@ struct Follower {
 
 impl Ops {
     /// Notes that the follower of `prefix` is running, if the caller could be that follower.
-    pub(crate) fn hear_follower(&self, caller: &Caller, prefix: &Prefix) -> Result<(), Error> {
+    pub(crate) fn on_follower_heartbeat(
+        &self,
+        caller: &Caller,
+        prefix: &Prefix,
+    ) -> Result<(), Error> {
         // A follower that may not read its prefix is still running, and has reported that.
         let may_read = caller.check_read_prefix(prefix);
         let mut followers = self.followers.0.lock();
@@ -54,8 +58,8 @@ impl Ops {
         let mut stored = Vec::new();
         loop {
             // Reads hang on a disk that does, and that is when the news matters most.
-            let look = tokio::time::timeout(LOOK_EVERY, self.stored_faults()).await;
-            if let Ok(Ok(faults)) = look {
+            let checked = tokio::time::timeout(CHECK_INTERVAL, self.stored_faults()).await;
+            if let Ok(Ok(faults)) = checked {
                 stored = faults;
             }
             let of_disk = match self.store().check_readiness(ReadyFor::Sites, false) {
@@ -72,7 +76,7 @@ impl Ops {
             if !faults.is_empty() || !self.followers.0.lock().values().any(|it| it.is_awaited) {
                 site.set_faults(faults);
             }
-            self.clock().tick(LOOK_EVERY).await;
+            self.clock().tick(CHECK_INTERVAL).await;
         }
     }
 

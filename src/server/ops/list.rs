@@ -10,10 +10,10 @@ use uuid::Uuid;
 
 use super::access::Caller;
 use super::error::{Error, Extra};
-use super::gather::{Naming, PAGE_BYTES_MAX, RangeReader, WholeRange, too_large_for_a_tag};
+use super::gather::{KeyNamer, PAGE_BYTES_MAX, RangeReader, WholeRange, too_large_for_a_tag};
 use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
-use super::strong::until_next_look;
-use super::waiting::{Look, Wake, check_wait, long_poll};
+use super::strong::poll_interval;
+use super::waiting::{Poll, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, Prefix, Tags, json};
@@ -123,10 +123,10 @@ impl<'a> Lists<'a> {
                         || prefix.directory(key).map_or(key.to_string(), |dir| format!("{dir}/"));
                     (key.as_bytes() >= from.as_slice()).then(name)
                 };
-                let _turn = self.ops.turn_to_list(self.caller).await?;
+                let _permit = self.ops.acquire_list_permit(self.caller).await?;
                 let reader = self.reader(prefix, Consistency::Quorum, false);
                 let (listed, limit) =
-                    reader.page(after.map(ChildPlace::path), naming, limit).await?;
+                    reader.read_page(after.map(ChildPlace::path), naming, limit).await?;
                 Ok(listed_children(&listed, prefix, after, limit))
             }
         };
@@ -185,10 +185,10 @@ impl<'a> Lists<'a> {
         let consistency = conditions.consistency.unwrap_or(Consistency::Local);
         let reader = self.reader(prefix, consistency, true);
         let caller = self.caller.clone();
-        let naming: Naming = Arc::new(move |key| caller.may_read(key).then(|| key.to_string()));
+        let naming: KeyNamer = Arc::new(move |key| caller.may_read(key).then(|| key.to_string()));
         // The quorum lists twice here, but the first time only for the tag, without values.
         let read = async |_: PageSource| {
-            let found = reader.gather(&naming).await?;
+            let found = reader.read_range(&naming).await?;
             let bytes = found.text_bytes;
             let select = move || {
                 found.map(|found| {
@@ -216,7 +216,7 @@ impl<'a> Lists<'a> {
             && store.is_small_range(&scan.prefix, scan.limit.unwrap_or(ITEMS_MAX))
         {
             let position = store.feed().position();
-            let content = read(PageSource::Store).await.map_err(|error| error.since(position))?;
+            let content = read(PageSource::Store).await.map_err(|error| error.read_at(position))?;
             // Otherwise the page is read again, because a tag must not be newer than its values.
             if let Some(Page { items, next: None }) = first_page(&content).map(|it| &it.value) {
                 let tag = Some(store.tag_of(items.iter().map(|(key, it)| (key, &it.header))));
@@ -253,62 +253,62 @@ impl<'a> Lists<'a> {
         read: impl FnOnce(PageSource) -> F,
     ) -> Result<Answered<Listing<T>>, Error> {
         let by = self.check(prefix, conditions)?;
-        let look = || self.look(prefix, with_values, conditions, by);
+        let poll = || self.evaluate(prefix, with_values, conditions, by);
         let Answered { value: Listing { tag, content }, position, by } =
             match check_wait(conditions.wait)? {
                 Some(wait) => {
                     let scope = Scope::Below(prefix.clone());
                     let limits = (self.ops.clock().instant() + wait, self.ops.route_wait(by));
-                    long_poll(self.ops, scope, limits, self.ops.hold_wait_slot(self.caller), look)
+                    long_poll(self.ops, scope, limits, self.ops.hold_wait_slot(self.caller), poll)
                         .await?
                 }
-                None => look().await?.now(),
+                None => poll().await?.into_value(),
             };
         let content = match content {
-            Some(source) => Some(read(source).await.map_err(|error| error.since(position))?),
+            Some(source) => Some(read(source).await.map_err(|error| error.read_at(position))?),
             None => None,
         };
         Ok(Answered { value: Listing { tag, content }, position, by })
     }
 
     /// Compares the range's tag with the conditions.
-    async fn look(
+    async fn evaluate(
         self,
         prefix: &Prefix,
         with_values: bool,
         conditions: &RangeConditions,
         by: Option<Consistency>,
-    ) -> Result<Look<Answered<Listing<PageSource>>>, Error> {
+    ) -> Result<Poll<Answered<Listing<PageSource>>>, Error> {
         // Take the position and the tag before the values. An older one only costs the client an
         // extra read, but a newer one would hide a change.
         let position = self.ops.store().feed().position();
         let mut wake = Wake::default();
         let (source, tag) = if by == Some(Consistency::Quorum) {
-            let range = self.reader(prefix, Consistency::Quorum, with_values).whole().await?;
+            let range = self.reader(prefix, Consistency::Quorum, with_values).read_whole().await?;
             let Some(range) = range else {
                 if conditions.matches.is_some() || conditions.differs.is_some() {
                     return Err(too_large_for_a_tag());
                 }
                 let value = Listing { tag: None, content: Some(PageSource::Quorum) };
-                return Ok(Look::Done(Answered { value, position, by }));
+                return Ok(Poll::Ready(Answered { value, position, by }));
             };
             let headers = range.entries.iter().map(|(key, entry)| (key, &entry.header));
-            let pauses = headers.clone().map(|(_, header)| until_next_look(self.ops, Some(header)));
-            wake.after = Some(pauses.fold(until_next_look(self.ops, None), Duration::min));
+            let pauses = headers.clone().map(|(_, header)| poll_interval(self.ops, Some(header)));
+            wake.after = Some(pauses.fold(poll_interval(self.ops, None), Duration::min));
             let tag = self.ops.store().tag_of(headers);
             (PageSource::Listed(Arc::new(range)), Some(tag))
         } else {
             (PageSource::Store, self.ops.store().range_tag(prefix).await?)
         };
         if conditions.matches.as_ref().is_some_and(|tags| !includes(tags, tag)) {
-            return Err(if tag.is_some() { range_changed().since(position) } else { NO_TAG });
+            return Err(if tag.is_some() { range_changed().read_at(position) } else { NO_TAG });
         }
         let mut answer = Answered { value: Listing { tag, content: None }, position, by };
         if conditions.differs.as_ref().is_some_and(|tags| includes(tags, tag)) {
-            return Ok(Look::NotYet(answer, wake));
+            return Ok(Poll::Pending(answer, wake));
         }
         answer.value.content = Some(source);
-        Ok(Look::Done(answer))
+        Ok(Poll::Ready(answer))
     }
 
     fn reader(
@@ -342,7 +342,7 @@ impl<'a> Lists<'a> {
         loop {
             let (page, permit) = match source {
                 PageSource::Store => self.read_page(&scan, limit, bytes_max).await?,
-                PageSource::Quorum => self.ask_for_page(&scan, limit).await?,
+                PageSource::Quorum => self.read_quorum_page(&scan, limit).await?,
                 PageSource::Listed(listed) => {
                     let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
                     let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
@@ -362,18 +362,18 @@ impl<'a> Lists<'a> {
     }
 
     /// Reserves memory, then reads up to `limit` items from the quorum.
-    async fn ask_for_page(
+    async fn read_quorum_page(
         self,
         scan: &Scan,
         limit: usize,
     ) -> Result<(Page, Option<ResponsePermit>), Error> {
-        let _turn = self.ops.turn_to_list(self.caller).await?;
+        let _permit = self.ops.acquire_list_permit(self.caller).await?;
         let bytes = page_bytes(limit, if scan.with_values { PAGE_BYTES_MAX } else { 0 });
         let permit = self.ops.memory.responses.permit(self.caller.address, bytes).await?;
         let after = scan.after.as_ref();
         let naming = |key: &Key| (Some(key) > after).then(|| key.to_string());
         let reader = self.reader(&scan.prefix, Consistency::Quorum, scan.with_values);
-        let (listed, limit) = reader.page(after, naming, limit).await?;
+        let (listed, limit) = reader.read_page(after, naming, limit).await?;
         Ok((listed_page(&listed, after, limit), permit))
     }
 

@@ -89,7 +89,7 @@ impl RequestMemory {
         if bytes < LARGE_BYTES_MIN {
             return parse();
         }
-        let _permit = self.parsing.take(PARSING_FACTOR * bytes).await?;
+        let _permit = self.parsing.acquire(PARSING_FACTOR * bytes).await?;
         compute(bytes, parse).await
     }
 }
@@ -202,7 +202,7 @@ impl ResponseMemory {
 
     /// Returns whether a response of this size would get its memory without waiting for others.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
-        self.budgets(bytes).all(|budget| budget.try_take(bytes).is_some())
+        self.budgets(bytes).all(|budget| budget.try_acquire(bytes).is_some())
     }
 
     /// Reserves memory for a response, failing with `overloaded` after [`PERMIT_WAIT`]. Small
@@ -216,10 +216,10 @@ impl ResponseMemory {
             return Ok(None);
         }
         // The address comes first, so that a client beyond its share waits without holding up others.
-        let mut permits = vec![self.addresses.take(client, bytes).await?];
+        let mut permits = vec![self.addresses.acquire(client, bytes).await?];
         let reserve = async {
             for budget in self.budgets(bytes) {
-                permits.push(budget.take(bytes).await?);
+                permits.push(budget.acquire(bytes).await?);
             }
             Ok::<(), Error>(())
         };
@@ -350,23 +350,25 @@ impl BodyMemory {
             return Ok(());
         }
         if bytes <= LARGE_BYTES_MIN {
-            let more = self.small.take(bytes - permit.small.amount()).await?;
+            let more = self.small.acquire(bytes - permit.small.amount()).await?;
             permit.small.merge(more);
             return Ok(());
         }
         if permit.address.is_empty() {
-            permit.address = self.addresses.take(permit.client, permit.bytes_max).await?;
+            permit.address = self.addresses.acquire(permit.client, permit.bytes_max).await?;
         }
         let missing = bytes - permit.large.amount();
-        if let Some(more) = self.large.try_take(missing) {
+        if let Some(more) = self.large.try_acquire(missing) {
             permit.large.merge(more);
         } else {
             let is_medium = (bytes..=MEDIUM_BYTES_MAX).contains(&permit.bytes_max);
             tokio::select! {
                 biased;
-                Ok(rest) = self.medium.take(permit.bytes_max), if is_medium => permit.rest = rest,
-                more = self.large.take(missing) => permit.large.merge(more?),
-                Ok(rest) = self.reserve.take(usize::MAX) => permit.rest = rest,
+                Ok(rest) = self.medium.acquire(permit.bytes_max), if is_medium => {
+                    permit.rest = rest;
+                }
+                more = self.large.acquire(missing) => permit.large.merge(more?),
+                Ok(rest) = self.reserve.acquire(usize::MAX) => permit.rest = rest,
             }
         }
         // The new permits cover the whole body, including its first bytes.
@@ -393,9 +395,9 @@ impl AddressShares {
     }
 
     /// Waits until the address is below its share, then charges `bytes` to it. `None` is exempt.
-    async fn take(&self, client: Option<IpAddr>, bytes: usize) -> Result<Permit, Error> {
+    async fn acquire(&self, client: Option<IpAddr>, bytes: usize) -> Result<Permit, Error> {
         let Some(address) = client else { return Ok(Permit::default()) };
-        let mut permit = self.shares.of(address).take(self.largest).await?;
+        let mut permit = self.shares.budget_for(address).acquire(self.largest).await?;
         permit.shrink(bytes);
         Ok(permit)
     }
@@ -432,7 +434,7 @@ mod tests {
             grown.unwrap();
         }
         let parts = [&budget.small, &budget.medium, &budget.large, &budget.reserve];
-        assert_eq!(parts.map(Budget::left).iter().sum::<usize>(), 64 * MIB);
+        assert_eq!(parts.map(Budget::available).iter().sum::<usize>(), 64 * MIB);
     }
 
     #[tokio::test(start_paused = true)]
@@ -517,9 +519,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn requests_wait_for_the_share_of_their_address_in_order() {
         let shares = AddressShares::new(ADDRESS_PART);
-        let first = shares.take(client("2001:db8::1"), 9).await.unwrap();
-        let mut second = std::pin::pin!(shares.take(client("2001:db8::2"), 9));
-        let mut third = std::pin::pin!(shares.take(client("2001:db8::3"), 9));
+        let first = shares.acquire(client("2001:db8::1"), 9).await.unwrap();
+        let mut second = std::pin::pin!(shares.acquire(client("2001:db8::2"), 9));
+        let mut third = std::pin::pin!(shares.acquire(client("2001:db8::3"), 9));
         assert!(futures_util::poll!(&mut second).is_pending());
         assert!(futures_util::poll!(&mut third).is_pending());
         drop(first);

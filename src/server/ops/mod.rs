@@ -60,7 +60,7 @@ pub(crate) use access::{Caller, ClientConnection, Right, Rights};
 pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use admin::Admin;
 pub(crate) use backup::Backups;
-use commit::Turns;
+use commit::SwapQueues;
 pub use commit::{QuorumReader, StoreReader};
 pub use consul::Consul;
 use consul::Rechecks;
@@ -98,7 +98,7 @@ pub struct Ops {
     memory: RequestMemory,
     waits: WaitLimits,
     in_flight: WritesInFlight,
-    turns: Turns,
+    swap_queues: SwapQueues,
     rechecks: Rechecks,
     site_limits: SiteLimits,
     followers: health::Followers,
@@ -143,7 +143,7 @@ impl Ops {
             memory: RequestMemory::new(&config.limits),
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),
-            turns: Turns::new(clock.clone()),
+            swap_queues: SwapQueues::new(clock.clone()),
             rechecks: Rechecks::default(),
             followers: health::Followers::default(),
             site_limits: SiteLimits::new(),

@@ -5,8 +5,8 @@ use std::time::Duration;
 use super::access::{Caller, Right};
 use super::error::{Error, FailedCondition};
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
-use super::strong::until_next_look;
-use super::waiting::{Look, Wake, check_wait, long_poll};
+use super::strong::poll_interval;
+use super::waiting::{Poll, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use kvs_client::api::code::Code;
 use kvs_core::model::condition::Current;
@@ -120,21 +120,21 @@ impl Ops {
         wait: Duration,
     ) -> Result<Answered<ReadOutcome>, Error> {
         let awaits_creation = read.conditions.differs.is_none();
-        let look = || async {
+        let poll = || async {
             let answer = self.get_now(caller, read, by).await;
             let current = match &answer {
                 Ok(Answered { value: ReadOutcome::Unchanged(header), .. }) => Some(header),
                 Err(error) if error.code == Code::KeyNotFound && awaits_creation => None,
-                _ => return Ok(Look::Done(answer)),
+                _ => return Ok(Poll::Ready(answer)),
             };
             let wake = match by {
-                Some(Consistency::Quorum) => Wake::after(until_next_look(self, current)),
+                Some(Consistency::Quorum) => Wake::after(poll_interval(self, current)),
                 _ => Wake::default(),
             };
-            Ok(Look::NotYet(answer, wake))
+            Ok(Poll::Pending(answer, wake))
         };
         let limits = (self.clock().instant() + wait, self.route_wait(by));
-        long_poll(self, Scope::Key(read.key.clone()), limits, self.hold_wait_slot(caller), look)
+        long_poll(self, Scope::Key(read.key.clone()), limits, self.hold_wait_slot(caller), poll)
             .await?
     }
 
@@ -151,13 +151,13 @@ impl Ops {
             Some(Consistency::Quorum) => Box::pin(self.get_from_quorum(caller, read)).await,
             _ => self.get_local(caller, read).await,
         };
-        Ok(Answered { value: outcome.map_err(|error| error.since(position))?, position, by })
+        Ok(Answered { value: outcome.map_err(|error| error.read_at(position))?, position, by })
     }
 
     async fn get_from_quorum(&self, caller: &Caller, read: &Read) -> Result<ReadOutcome, Error> {
         let found = self.node.quorum.read(&read.key).await?;
         match read.conditions.check(found.as_ref().map(|entry| &entry.header)) {
-            ReadVerdict::Failed => return Err(failed_read(&read.key, found)),
+            ReadVerdict::Failed => return Err(precondition_error(&read.key, found)),
             ReadVerdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
             ReadVerdict::Passed => {}
         }
@@ -175,7 +175,7 @@ impl Ops {
                 match conditions.check(header.as_ref()) {
                     // Boxed because it is rare, and would enlarge every read's future.
                     ReadVerdict::Failed => {
-                        return Err(Box::pin(self.failed_local(key, header)).await?);
+                        return Err(Box::pin(self.local_precondition_error(key, header)).await?);
                     }
                     ReadVerdict::Unchanged(header) => return Ok(ReadOutcome::Unchanged(header)),
                     ReadVerdict::Passed => checked = header.map(|header| header.version.uuid),
@@ -214,17 +214,21 @@ impl Ops {
         Ok(found.map(|entry| Reserved::entry(entry, permit)))
     }
 
-    /// Like [`failed_read`], but first loads the current value if that is small.
-    async fn failed_local(&self, key: &Key, header: Option<Header>) -> Result<Error, Error> {
+    /// Like [`precondition_error`], but first loads the current value if that is small.
+    async fn local_precondition_error(
+        &self,
+        key: &Key,
+        header: Option<Header>,
+    ) -> Result<Error, Error> {
         let mut current = header.map(|header| Entry { header, body: None });
         if current.as_ref().is_some_and(|entry| entry.header.content.size() <= CURRENT_BYTES_MAX) {
             current = self.store().get(key).await?.or(current);
         }
-        Ok(failed_read(key, current))
+        Ok(precondition_error(key, current))
     }
 }
 
-fn failed_read(key: &Key, current: Option<Entry>) -> Error {
+fn precondition_error(key: &Key, current: Option<Entry>) -> Error {
     let current = current.map(|entry| (key.clone(), entry));
     Error::precondition_failed(FailedCondition { current, ..FailedCondition::default() })
 }

@@ -76,12 +76,18 @@ impl RolloutReader<'_> {
         };
         let caller = caller.clone();
         let rollout = ops.store().blocking(move |store| {
-            let mut rollout = compare(store, &prefix, &found)?;
+            let mut rollout = compare_with_manifest(store, &prefix, &found)?;
             rollout.keys.retain(|_| with_keys);
             if let Some(manifest) = &rollout.manifest {
                 for site in sites {
                     let site = with_warnings(store, site)?;
-                    rollout.sites.push(progress(store, &caller, &prefix, manifest.uuid, &site)?);
+                    rollout.sites.push(site_progress(
+                        store,
+                        &caller,
+                        &prefix,
+                        manifest.uuid,
+                        &site,
+                    )?);
                 }
             }
             Ok::<_, StorageError>(rollout)
@@ -90,7 +96,7 @@ impl RolloutReader<'_> {
     }
 
     /// Lists the prefixes that sites report on. That needs no search of all keys for manifests.
-    pub(crate) async fn followed(self) -> Result<Vec<String>, Error> {
+    pub(crate) async fn followed_prefixes(self) -> Result<Vec<String>, Error> {
         self.caller.check_token()?;
         self.ops.check_serving()?;
         let records = self.ops.node.hub.as_ref().map(Hub::records).unwrap_or_default();
@@ -173,7 +179,7 @@ fn parse<T: DeserializeOwned>(
 
 /// Compares sorted records with the manifest among them. A header has its value's hash, so no file
 /// is read.
-fn compare(
+fn compare_with_manifest(
     store: &StoreReader,
     prefix: &Prefix,
     found: &[(Key, Header)],
@@ -238,7 +244,7 @@ fn compare(
     Ok(rollout)
 }
 
-fn progress(
+fn site_progress(
     store: &StoreReader,
     caller: &Caller,
     prefix: &Prefix,
@@ -287,7 +293,7 @@ fn progress(
             }
         },
         earlier => {
-            let mut why = hindrance(site, !keys.is_empty(), earlier.is_some());
+            let mut why = explain_missing_report(site, !keys.is_empty(), earlier.is_some());
             if let Some((_, report)) = earlier.filter(|(key, _)| caller.may_read(key)) {
                 match report.error {
                     None => {
@@ -319,7 +325,7 @@ fn progress(
 }
 
 /// Says why a site has not reported on the current manifest.
-fn hindrance(site: &SiteView, can_report: bool, has_reported: bool) -> String {
+fn explain_missing_report(site: &SiteView, can_report: bool, has_reported: bool) -> String {
     // The other problems can name keys that the caller may not know of.
     if let Some(fault) = site.faults.iter().flatten().find(|it| it.is_of_disk()) {
         return describe_fault(&site.record.name, fault);

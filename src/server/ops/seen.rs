@@ -59,7 +59,7 @@ impl Seen {
     }
 
     /// Names every write that this process has made.
-    pub(super) fn so_far(store: &StoreReader) -> Self {
+    pub(super) fn all_own_writes(store: &StoreReader) -> Self {
         Self(store.writes_so_far().into_iter().collect())
     }
 
@@ -127,7 +127,7 @@ impl Ops {
         tokio::select! {
             biased;
             () = poll => self.recheck(caller),
-            why = self.abandoned(caller) => Err(why),
+            why = self.await_abort(caller) => Err(why),
             () = tokio::time::sleep_until(until) => Err(Error::new(
                 Code::NotSeenYet,
                 "this node has not yet received the writes in `Kvs-Seen`, and nothing was read or \

@@ -83,18 +83,18 @@ impl<'a> NodeStatus<'a> {
     }
 
     /// Fails unless this node can serve reads and writes, or only lacks the room that its peers lack too.
-    pub(crate) fn ready(self) -> Result<Health, Error> {
+    pub(crate) fn check_ready(self) -> Result<Health, Error> {
         self.ops.check_running()?;
         if self.is_last_resort() {
-            return Ok(self.health("readable", self.unready()));
+            return Ok(self.health("readable", self.unready_reason()));
         }
         self.ops.node.check_readiness(ReadyFor::Writes)?;
         Ok(self.health("ready", None))
     }
 
     /// Fails unless this node is ready, and can also serve strong keys.
-    pub(crate) fn strong(self) -> Result<Health, Error> {
-        let ready = self.ready()?;
+    pub(crate) fn check_strong_ready(self) -> Result<Health, Error> {
+        let ready = self.check_ready()?;
         self.check_quorum()?;
         Ok(ready)
     }
@@ -125,13 +125,13 @@ impl<'a> NodeStatus<'a> {
     }
 
     /// Fails unless this node can serve reads.
-    pub(crate) fn readable(self) -> Result<Health, Error> {
+    pub(crate) fn check_readable(self) -> Result<Health, Error> {
         self.ops.check_running()?;
         self.ops.node.check_readiness(ReadyFor::Reads)?;
         // Reads fail while storage is being reopened.
         self.ops.store().disk().check_readable()?;
         let replication = Some(self.replication());
-        Ok(Health { replication, ..self.health("readable", self.unready()) })
+        Ok(Health { replication, ..self.health("readable", self.unready_reason()) })
     }
 
     fn replication(self) -> Replication {
@@ -153,7 +153,7 @@ impl<'a> NodeStatus<'a> {
         }
     }
 
-    fn unready(self) -> Option<Unready> {
+    fn unready_reason(self) -> Option<Unready> {
         self.ops.node.check_readiness(ReadyFor::Writes).err().map(|error| Unready {
             code: error.code.info().name.to_owned(),
             detail: error.detail.into_owned(),
@@ -214,7 +214,7 @@ impl<'a> NodeStatus<'a> {
         let expiring = self.ops.access.tokens().into_iter().flat_map(|tokens| tokens.expiring);
         NodeStats {
             version: crate::VERSION,
-            is_ready: self.ready().is_ok_and(|health| health.unready.is_none()),
+            is_ready: self.check_ready().is_ok_and(|health| health.unready.is_none()),
             unreplicated: cluster.unreplicated,
             has_converged: if any_down { Some(false) } else { cluster.converged },
             peers: others.map(|member| peer_stats(&self.ops.node, member)).collect(),

@@ -62,7 +62,7 @@ impl Ops {
     ///
     /// A failed read is all that tells a holder on a cut-off node to stop, and Consul's clients try
     /// four times. With the whole timeout for each, a holder could outlast its session.
-    pub(super) async fn promptly<T, E: Into<Error>>(
+    pub(super) async fn with_short_timeout<T, E: Into<Error>>(
         &self,
         read: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Error> {
@@ -79,7 +79,7 @@ impl Ops {
 
 /// Returns when a request that waits for a strong key has to read it again, even if this node's
 /// replica does not change. The replica may miss a write, and it expires values by another clock.
-pub(super) fn until_next_look(ops: &Ops, current: Option<&Header>) -> Duration {
+pub(super) fn poll_interval(ops: &Ops, current: Option<&Header>) -> Duration {
     let interval = ops.config().sync.interval;
     match current.and_then(|header| header.expires_at) {
         // Once the value is overdue, the pauses grow again.

@@ -80,7 +80,7 @@ impl Ops {
         }
         if txn.uuid.is_some() {
             let results = txn.success.len().max(txn.failure.len());
-            Box::pin(self.pace_uuid(caller, results, returns_values(txn))).await?;
+            Box::pin(self.throttle_uuid_request(caller, results, returns_values(txn))).await?;
         }
         let mut permits = Vec::new();
         // What one branch would free is no room for the other.

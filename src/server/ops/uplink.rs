@@ -34,13 +34,13 @@ impl Ops {
     }
 
     /// See [`Site::set_missed_quorum`](kvs_cluster::site::Site::set_missed_quorum).
-    pub(crate) fn note_quorum(&self, has_missed: bool) {
+    pub(crate) fn set_missed_quorum(&self, has_missed: bool) {
         self.node.site.as_ref().inspect(|site| site.set_missed_quorum(has_missed));
     }
 
     /// Opens a stream for a request that the hub has to run. Also returns this site's position from
     /// before the request, so that a watch from it misses nothing.
-    pub(crate) async fn open_to_hub(
+    pub(crate) async fn open_hub_stream(
         &self,
         is_write: bool,
     ) -> Result<(HubStream, FeedPosition), Error> {
@@ -52,6 +52,6 @@ impl Ops {
         let position = self.store().feed().position();
         let opened = timeout(STREAM_WAIT, site.open_forward_stream()).await;
         let opened = opened.unwrap_or_else(|_| Err("too many requests are in progress".to_owned()));
-        Ok((opened.map_err(Error::cut_off)?, position))
+        Ok((opened.map_err(Error::hub_unreachable)?, position))
     }
 }

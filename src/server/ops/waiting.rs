@@ -41,14 +41,14 @@ const SHARE_USED: Error = Error::fixed(
 const CLIENT_LEFT: &str = "the waiting request was cancelled because the client closed its side of \
                            the connection; keep it open until the response arrives";
 
-/// What a waiting request has found when it looked at its data.
-pub(super) enum Look<T> {
-    Done(T),
-    /// Nothing that it waits for. The value is the result if the time runs out before the next look.
-    NotYet(T, Wake),
+/// What a waiting request has found when it polled its data.
+pub(super) enum Poll<T> {
+    Ready(T),
+    /// Nothing that it waits for. The value is the result if time runs out before the next poll.
+    Pending(T, Wake),
 }
 
-/// When to look again, besides after a change in the request's scope.
+/// When to poll again, besides after a change in the request's scope.
 #[derive(Default)]
 pub(super) struct Wake {
     pub(super) after: Option<Duration>,
@@ -57,10 +57,10 @@ pub(super) struct Wake {
     pub(super) keys: BTreeSet<Key>,
 }
 
-impl<T> Look<T> {
+impl<T> Poll<T> {
     /// The result for a request that does not wait.
-    pub(super) fn now(self) -> T {
-        let (Self::Done(value) | Self::NotYet(value, _)) = self;
+    pub(super) fn into_value(self) -> T {
+        let (Self::Ready(value) | Self::Pending(value, _)) = self;
         value
     }
 }
@@ -71,21 +71,21 @@ impl Wake {
     }
 }
 
-/// Repeats `look` whenever `scope` changes, until it is done or the time is up.
+/// Repeats `poll` whenever `scope` changes, until it is done or the time is up.
 ///
-/// `abort` ends the waiting with its error. It is only polled between looks, so it never cuts off a
-/// write, and it does not start unless the request has to wait.
+/// `abort` ends the waiting with its error. It is only awaited between polls, so it never cuts off
+/// a write, and it does not start unless the request has to wait.
 ///
-/// A node that has long been cut off refuses strong requests at once. A look that needs the quorum
+/// A node that has long been cut off refuses strong requests at once. A poll that needs the quorum
 /// therefore gives the route `route_wait` to come back first.
-pub(super) async fn long_poll<T, E, F: Future<Output = Result<Look<T>, E>>>(
+pub(super) async fn long_poll<T, E, F: Future<Output = Result<Poll<T>, E>>>(
     ops: &Ops,
     scope: Scope,
     (until, route_wait): (Instant, Option<Duration>),
     abort: impl Future<Output = E>,
-    mut look: impl FnMut() -> F,
+    mut poll: impl FnMut() -> F,
 ) -> Result<T, E> {
-    // Subscribe before the first look, or a change right after it would be missed.
+    // Subscribe before the first poll, or a change right after it would be missed.
     let mut changes = ops.store().feed().changes(scope);
     let mut followed: BTreeMap<Key, Subscription> = BTreeMap::new();
     let mut abort = pin!(abort);
@@ -98,9 +98,9 @@ pub(super) async fn long_poll<T, E, F: Future<Output = Result<Look<T>, E>>>(
                 why = &mut abort => return Err(why),
             }
         }
-        let (unchanged, wake) = match look().await? {
-            Look::Done(value) => return Ok(value),
-            Look::NotYet(value, wake) => (value, wake),
+        let (unchanged, wake) = match poll().await? {
+            Poll::Ready(value) => return Ok(value),
+            Poll::Pending(value, wake) => (value, wake),
         };
         // Changes that leave the data as it is must not keep a request waiting beyond its time.
         let now = ops.clock().instant();
@@ -114,7 +114,7 @@ pub(super) async fn long_poll<T, E, F: Future<Output = Result<Look<T>, E>>>(
                     .entry(key.clone())
                     .or_insert_with(|| ops.store().feed().changes(Scope::Key(key)));
             }
-            // A key that was not followed yet may have changed since the look.
+            // A key that was not followed yet may have changed since the poll.
             continue;
         }
         let mut signals = vec![Box::pin(changes.next())];
@@ -140,14 +140,14 @@ impl Ops {
     /// Occupies a place for a waiting read, and returns the error once it may wait no longer.
     pub(super) async fn hold_wait_slot(&self, caller: &Caller) -> Error {
         match self.reserve_wait(caller, 0) {
-            Ok(_place) => self.abandoned(caller).await,
+            Ok(_place) => self.await_abort(caller).await,
             Err(overloaded) => overloaded,
         }
     }
 
-    /// Like [`Self::interrupted`], but also ends when the node stops.
-    pub(crate) async fn abandoned(&self, caller: &Caller) -> Error {
-        let interrupted = self.stop.run_until_cancelled(self.interrupted(caller));
+    /// Like [`Self::await_interruption`], but also ends when the node stops.
+    pub(crate) async fn await_abort(&self, caller: &Caller) -> Error {
+        let interrupted = self.stop.run_until_cancelled(self.await_interruption(caller));
         interrupted.await.unwrap_or(Error::SHUTTING_DOWN)
     }
 
@@ -169,7 +169,7 @@ impl Ops {
 
     /// Waits until this site loses a part of the caller's scope. It is about to drop those keys, and
     /// a waiting request would take them for deleted.
-    pub(super) async fn scope_narrowed(&self, caller: &Caller) {
+    pub(super) async fn await_scope_narrowed(&self, caller: &Caller) {
         match caller.own_scope() {
             Some(scope) => Box::pin(self.store().narrowed(scope)).await,
             None => pending().await,
@@ -177,7 +177,7 @@ impl Ops {
     }
 
     /// Waits until the client disconnects or loses some of its rights, and returns the error.
-    pub(super) async fn interrupted(&self, caller: &Caller) -> Error {
+    pub(super) async fn await_interruption(&self, caller: &Caller) -> Error {
         let closed = async {
             match &caller.connection {
                 Some(connection) => connection.closed().await,
@@ -187,21 +187,21 @@ impl Ops {
         tokio::select! {
             biased;
             () = closed => Error::bad(CLIENT_LEFT),
-            () = self.scope_narrowed(caller) => {
+            () = self.await_scope_narrowed(caller) => {
                 let detail = "the site's scope changed while the request was waiting; try again";
                 Error::fixed(Code::Syncing, detail)
             }
-            why = self.access.invalidated(caller) => invalidated(&why),
+            why = self.access.await_invalidation(caller) => invalidated_error(&why),
         }
     }
 
     /// Fails if the caller's token has become invalid since the request began.
     pub(crate) fn recheck(&self, caller: &Caller) -> Result<(), Error> {
-        self.access.recheck(caller).map_err(|why| invalidated(&why))
+        self.access.recheck(caller).map_err(|why| invalidated_error(&why))
     }
 }
 
-fn invalidated(why: &TokenError) -> Error {
+fn invalidated_error(why: &TokenError) -> Error {
     let what = match why {
         TokenError::Revoked => "was revoked",
         TokenError::UnknownKey => "had its public key removed",
@@ -295,21 +295,24 @@ impl WaitLimits {
         let mut permits = Vec::new();
         for (limit, need) in needs {
             if let Some(address) = address {
-                permits.push(limit.addresses.of(address).try_take(need).ok_or(SHARE_USED)?);
+                permits
+                    .push(limit.addresses.budget_for(address).try_acquire(need).ok_or(SHARE_USED)?);
             }
             if let Some(id) = token_id {
-                permits.push(limit.tokens.of(id.to_owned()).try_take(need).ok_or(SHARE_USED)?);
+                permits.push(
+                    limit.tokens.budget_for(id.to_owned()).try_acquire(need).ok_or(SHARE_USED)?,
+                );
             }
             if bytes.is_some_and(|bytes| bytes >= LARGE_BYTES_MIN) {
-                permits.push(limit.large.try_take(need).ok_or(TOO_MANY)?);
+                permits.push(limit.large.try_acquire(need).ok_or(TOO_MANY)?);
             }
-            permits.push(limit.all.try_take(need).ok_or(TOO_MANY)?);
+            permits.push(limit.all.try_acquire(need).ok_or(TOO_MANY)?);
         }
         Ok(permits)
     }
 
     fn reserve_for_site(&self, site: NodeId) -> Result<Permit, Error> {
-        self.sites.of(site).try_take(1).ok_or_else(|| {
+        self.sites.budget_for(site).try_acquire(1).ok_or_else(|| {
             let detail = format!(
                 "this site already has {SITE_WAITING_MAX} requests waiting at its hub; try again, \
                  or omit `wait`"

@@ -73,7 +73,7 @@ pub(crate) struct Watch {
     options: WatchOptions,
     watcher: Watcher,
     stage: WatchStage,
-    /// The records that a mirror has been sent before their turn. Their keys' changes are skipped
+    /// The records that a mirror has been sent ahead of the feed. Their keys' changes are skipped
     /// until then.
     sent_early: BTreeMap<Key, RecordHash>,
     /// The position to resume from until the first event.
@@ -121,8 +121,8 @@ impl Watch {
             let step = tokio::select! {
                 biased;
                 () = ops.stop.cancelled() => return None,
-                _ = ops.access.invalidated(&caller) => return None,
-                () = ops.scope_narrowed(&caller) => return None,
+                _ = ops.access.await_invalidation(&caller) => return None,
+                () = ops.await_scope_narrowed(&caller) => return None,
                 step = self.step() => step,
             };
             ops.recheck(&caller).ok()?;
@@ -149,7 +149,7 @@ impl Watch {
             WatchStage::OwnKey => return Box::pin(self.begin_list()).await,
             WatchStage::List(scan) => {
                 let Some(page) = Box::pin(scan.next()).await? else {
-                    self.replay_all_that_was_read().await;
+                    self.extend_replay().await;
                     return Ok(Bytes::new());
                 };
                 return Box::pin(self.render_puts(NOWHERE, page.map(|page| page.items))).await;
@@ -167,7 +167,7 @@ impl Watch {
                     let end = self.ops.store().feed().position();
                     self.stage = WatchStage::Replay(end);
                     if end.position < change.at.position {
-                        self.replay_all_that_was_read().await;
+                        self.extend_replay().await;
                     }
                 }
                 return self.render_change(&change).await;
@@ -192,7 +192,7 @@ impl Watch {
     }
 
     /// Puts off `ready` until the end of every commit that a read may have seen.
-    async fn replay_all_that_was_read(&mut self) {
+    async fn extend_replay(&mut self) {
         self.stage =
             WatchStage::Replay(Box::pin(self.ops.store().feed().position_after_barrier()).await);
     }
@@ -280,14 +280,14 @@ impl Watch {
         let FeedEntry { key, header, .. } = change;
         let bytes = CONTENT_FACTOR * memory::value_bytes(header);
         let permit = self.ops.memory.responses.permit(self.caller.address, bytes).await?;
-        let found = if let Some(body) = self.value(key, header).await? {
+        let found = if let Some(body) = self.load_value(key, header).await? {
             Reserved::entry(Entry { header: header.clone(), body: Some(body) }, permit)
         } else {
             drop(permit);
             // This version is gone. Waiting for the next would leave the key out at `ready`, and on
             // a busy key the next may be gone too.
             let current = self.ops.load(&self.caller, key, ResponseContent::Envelope).await?;
-            self.replay_all_that_was_read().await;
+            self.extend_replay().await;
             let Some(current) = current else {
                 return Ok(self.render(at, Event::Heartbeat));
             };
@@ -304,7 +304,7 @@ impl Watch {
         let FeedEntry { key, header, cause, .. } = entry;
         match (cause, &header.content) {
             (Cause::Superseded { report }, _) => {
-                Event::Superseded(Box::new(self.lost_write(*report, key, header).await))
+                Event::Superseded(Box::new(self.load_lost_write(*report, key, header).await))
             }
             (Cause::Expiry, _) => Event::Expire(key, header),
             (Cause::ObservedRemove, _) | (_, Content::Tombstone) => Event::Delete(key, header),
@@ -312,8 +312,11 @@ impl Watch {
             _ => {
                 let mut body = entry.body.clone();
                 if body.is_none() && header.content.size() <= CURRENT_BYTES_MAX {
-                    body =
-                        self.value(key, header).await.inspect_err(log_unreadable).unwrap_or(None);
+                    body = self
+                        .load_value(key, header)
+                        .await
+                        .inspect_err(log_unreadable)
+                        .unwrap_or(None);
                 }
                 Event::Put(key, Box::new(Entry { header: header.clone(), body }))
             }
@@ -321,14 +324,14 @@ impl Watch {
     }
 
     /// Loads the value of this exact version, if it is still stored.
-    async fn value(&self, key: &Key, header: &Header) -> Result<Option<Bytes>, StorageError> {
+    async fn load_value(&self, key: &Key, header: &Header) -> Result<Option<Bytes>, StorageError> {
         let found = self.ops.store().revision(key, header.version.uuid).await?;
         Ok(found.filter(|revision| revision.header == *header).and_then(|revision| revision.body))
     }
 
     /// Loads the report of a lost write, omitting large values.
-    async fn lost_write(&self, report: u64, key: &Key, header: &Header) -> Superseded {
-        let mut item = self.report(report).await.unwrap_or_else(|| Superseded {
+    async fn load_lost_write(&self, report: u64, key: &Key, header: &Header) -> Superseded {
+        let mut item = self.load_report(report).await.unwrap_or_else(|| Superseded {
             // The report was dismissed, or evicted to make room for newer ones.
             key: key.clone(),
             at: self.ops.clock().now(),
@@ -345,7 +348,7 @@ impl Watch {
         item
     }
 
-    async fn report(&self, number: u64) -> Option<Superseded> {
+    async fn load_report(&self, number: u64) -> Option<Superseded> {
         let store = self.ops.store();
         let before = FeedPosition { position: number.saturating_sub(1), ..store.feed().position() };
         let page = store.lost_writes(&Prefix::all(), Some(before), 1, SHOWN_BYTES_MAX).await;

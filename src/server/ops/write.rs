@@ -31,7 +31,7 @@ pub(crate) enum Intent<'a> {
 pub(crate) struct WriteOptions {
     /// How long to wait for the conditions to hold.
     pub(crate) wait: Option<Duration>,
-    /// Whether to take turns with other clients that swap the key.
+    /// Whether to queue behind other clients that swap the key.
     pub(crate) queue: bool,
     /// Whether an earlier attempt may have reached some node.
     pub(crate) is_retry: bool,
@@ -107,7 +107,7 @@ impl Ops {
         let key = write.key.clone();
         let is_hidden = !caller.may_read(&key);
         if write.uuid.is_some() {
-            self.pace_uuid(caller, 1, matches!(write.change, Change::Patch(_))).await?;
+            self.throttle_uuid_request(caller, 1, matches!(write.change, Change::Patch(_))).await?;
         }
         let _permit = self.reserve_strong(caller, vec![(&key, &write.change)]).await?;
         let written = self.commit(caller, StrongWrite(write), options);

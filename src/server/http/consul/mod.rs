@@ -25,7 +25,7 @@ pub(super) use request::{parameter, token};
 
 use super::extract::Anyone;
 use super::respond::{self, JSON, ProblemResponse};
-use super::under;
+use super::route_subtree;
 use crate::ops::{Error, Ops};
 use kvs_client::api::code::Code;
 use kvs_core::model::shown;
@@ -35,19 +35,19 @@ pub(super) const BASE: &str = "/v1";
 const CONSUL_VERSION: &str = "1.7.3";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-pub(super) fn serves(uri: &Uri) -> bool {
+pub(super) fn is_consul_path(uri: &Uri) -> bool {
     uri.path().strip_prefix(BASE).is_some_and(|rest| rest.starts_with('/'))
 }
 
 pub(super) fn router() -> Router<Arc<Ops>> {
     Router::new()
-        .merge(under("/kv", get(kv::get).put(kv::put).delete(kv::delete)))
+        .merge(route_subtree("/kv", get(kv::get).put(kv::put).delete(kv::delete)))
         .route("/txn", put(txn::txn))
         .route("/session/create", put(session::create))
-        .merge(under("/session/renew", put(session::renew)))
-        .merge(under("/session/destroy", put(session::destroy)))
-        .merge(under("/session/info", get(session::info)))
-        .merge(under("/session/node", get(session::of_node)))
+        .merge(route_subtree("/session/renew", put(session::renew)))
+        .merge(route_subtree("/session/destroy", put(session::destroy)))
+        .merge(route_subtree("/session/info", get(session::info)))
+        .merge(route_subtree("/session/node", get(session::list_for_node)))
         .route("/session/list", get(session::list))
         .route("/status/leader", get(leader))
         .route("/status/peers", get(peers))

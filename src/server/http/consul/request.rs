@@ -33,7 +33,7 @@ impl FromRequestParts<Arc<Ops>> for ConsulRequest {
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, ConsulError> {
         let token =
-            if ops.gate().asks_for_tokens() { token(&parts.headers, &parts.uri)? } else { None };
+            if ops.gate().requires_tokens() { token(&parts.headers, &parts.uri)? } else { None };
         let client = Self { caller: authenticate_with(ops, parts, token)?, uri: parts.uri.clone() };
         match client.text("dc")?.as_deref() {
             None | Some("" | DATACENTER) => Ok(client),
@@ -159,7 +159,7 @@ pub(super) fn undecodable(error: &serde_json::Error) -> Error {
 }
 
 /// Picks the named members of a JSON object, in any case. `null` counts as absent.
-pub(super) fn fields<'a, const N: usize>(
+pub(super) fn pick_fields<'a, const N: usize>(
     object: &'a [u8],
     names: [&'static str; N],
 ) -> Result<[JsonField<'a>; N], Error> {

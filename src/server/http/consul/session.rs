@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::request::{ConsulRequest, JsonField, fields, go_duration};
+use super::request::{ConsulRequest, JsonField, go_duration, pick_fields};
 use super::{ConsulError, ConsulResult, json_response, with_index};
 use crate::http::extract::RequestBody;
 use crate::http::respond::{self, JSON};
@@ -41,7 +41,7 @@ pub(super) async fn create(
 }
 
 fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, ConsulError> {
-    let [name, node, ttl, behavior, lock_delay, checks, node_checks, service_checks] = fields(
+    let [name, node, ttl, behavior, lock_delay, checks, node_checks, service_checks] = pick_fields(
         body,
         ["Name", "Node", "TTL", "Behavior", "LockDelay", "Checks", "NodeChecks", "ServiceChecks"],
     )?;
@@ -138,21 +138,24 @@ pub(super) async fn destroy(State(ops): State<Arc<Ops>>, client: ConsulRequest) 
 }
 
 pub(super) async fn info(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
-    respond_with(&ops, &client, Some(session_id(&client)?), None).await
+    list_matching(&ops, &client, Some(session_id(&client)?), None).await
 }
 
-pub(super) async fn of_node(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
+pub(super) async fn list_for_node(
+    State(ops): State<Arc<Ops>>,
+    client: ConsulRequest,
+) -> ConsulResult {
     match client.path_after(2)?.as_ref() {
         "" => Err(Error::bad("Missing node name").into()),
-        node => respond_with(&ops, &client, None, Some(node)).await,
+        node => list_matching(&ops, &client, None, Some(node)).await,
     }
 }
 
 pub(super) async fn list(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> ConsulResult {
-    respond_with(&ops, &client, None, None).await
+    list_matching(&ops, &client, None, None).await
 }
 
-async fn respond_with(
+async fn list_matching(
     ops: &Arc<Ops>,
     client: &ConsulRequest,
     id: Option<Uuid>,

@@ -13,7 +13,7 @@ use serde_json::json;
 use serde_json::value::RawValue;
 
 use super::kv::Pair;
-use super::request::{ConsulRequest, fields, undecodable};
+use super::request::{ConsulRequest, pick_fields, undecodable};
 use super::{ConsulResult, json_response};
 use crate::http::extract::RequestBody;
 use crate::http::relay::Relay;
@@ -58,7 +58,7 @@ pub(super) async fn txn(
         }
     }
     if !mistakes.is_empty() {
-        return rolled_back(mistakes);
+        return rollback_response(mistakes);
     }
     if let Some(Extension(relay)) = relay
         && !verbs.is_empty()
@@ -77,11 +77,11 @@ pub(super) async fn txn(
             });
             Ok(respond::ok(JSON, text.await?))
         }
-        Err(failures) => rolled_back(failures),
+        Err(failures) => rollback_response(failures),
     }
 }
 
-fn rolled_back(failures: Vec<(usize, VerbFailure)>) -> ConsulResult {
+fn rollback_response(failures: Vec<(usize, VerbFailure)>) -> ConsulResult {
     let describe = |(index, failure): (usize, VerbFailure)| {
         let (VerbFailure::Conflict(text) | VerbFailure::InvalidSession(text)) = failure;
         json!({ "OpIndex": index, "What": text })
@@ -104,14 +104,14 @@ fn parse_verbs(body: &Bytes, limits: &LimitsConfig) -> Result<Vec<Parsed>, Error
 }
 
 fn parse_verb(operation: &RawValue) -> Result<Parsed, Error> {
-    let [kv] = fields(operation.get().as_bytes(), ["KV"])?;
+    let [kv] = pick_fields(operation.get().as_bytes(), ["KV"])?;
     let kv = kv
         .raw
         .ok_or_else(|| Error::bad("kvs has no catalogue, so every operation must be a `KV` one"))?
         .get()
         .as_bytes();
     let [verb, name, value, flags, index, session] =
-        fields(kv, ["Verb", "Key", "Value", "Flags", "Index", "Session"])?;
+        pick_fields(kv, ["Verb", "Key", "Value", "Flags", "Index", "Session"])?;
     let verb: String = verb.or_default()?;
     let name: String = name.or_default()?;
     let mut value: String = value.or_default()?;

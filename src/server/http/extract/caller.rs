@@ -29,7 +29,7 @@ impl FromRequestParts<Arc<Ops>> for Caller {
 /// Identifies the caller, and waits for the writes in its `Kvs-Seen`.
 pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Error> {
     // Without authentication, the header may be meant for a proxy.
-    let token = if ops.gate().asks_for_tokens() { bearer_token(&parts.headers)? } else { None };
+    let token = if ops.gate().requires_tokens() { bearer_token(&parts.headers)? } else { None };
     let caller = authenticate_with(ops, parts, token)?;
     if parts.headers.contains_key(KVS_SEEN) {
         let lines = parts.headers.get_all(KVS_SEEN).iter();
@@ -48,7 +48,7 @@ pub(in crate::http) fn authenticate_with(
 ) -> Result<Caller, Error> {
     let author = author(ops, &parts.method, &parts.headers, &parts.extensions);
     if let Some(Forwarder { caller, .. }) = parts.extensions.get() {
-        return Ok(ops.gate().attribute(caller.clone(), author));
+        return Ok(ops.gate().with_author(caller.clone(), author));
     }
     let connection = parts.extensions.get().map(ConnectionInfo::connection);
     let is_on_socket = || parts.extensions.get::<OnSocket>().is_some();
@@ -71,8 +71,9 @@ impl FromRequestParts<Arc<Ops>> for Anyone {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        ops.gate()
-            .admit_anyone(author(ops, &parts.method, &parts.headers, &parts.extensions).address)?;
+        ops.gate().admit_anonymous(
+            author(ops, &parts.method, &parts.headers, &parts.extensions).address,
+        )?;
         Ok(Self)
     }
 }
@@ -135,7 +136,7 @@ fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &TrustedProxies) -
     let mut hops = lines.flat_map(|line| line.to_str().unwrap_or_default().rsplit(','));
     let mut client = peer.to_canonical();
     while proxies.contains(client)
-        && let Some(before) = hops.next().and_then(|hop| forwarded(hop.trim()))
+        && let Some(before) = hops.next().and_then(|hop| parse_forwarded_for(hop.trim()))
     {
         client = before;
     }
@@ -143,7 +144,7 @@ fn client_address(peer: IpAddr, headers: &HeaderMap, proxies: &TrustedProxies) -
 }
 
 /// Parses one `X-Forwarded-For` entry. Some proxies include a port.
-fn forwarded(text: &str) -> Option<IpAddr> {
+fn parse_forwarded_for(text: &str) -> Option<IpAddr> {
     let with_port = || text.parse().ok().map(|address: SocketAddr| address.ip());
     text.parse().ok().or_else(with_port).map(|address: IpAddr| address.to_canonical())
 }

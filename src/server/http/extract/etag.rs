@@ -11,18 +11,18 @@ use kvs_core::model::{Condition, Tags};
 
 /// Parses `If-Match`, dropping weak tags (strong comparison).
 pub(super) fn if_match(headers: &HeaderMap) -> Result<Option<Tags>, Error> {
-    list(headers, IF_MATCH, "If-Match", |weak| !weak)
+    parse_tags(headers, IF_MATCH, "If-Match", |weak| !weak)
 }
 
 /// Parses `If-None-Match`, including weak tags (weak comparison).
 pub(super) fn if_none_match(headers: &HeaderMap) -> Result<Option<Tags>, Error> {
-    list(headers, IF_NONE_MATCH, "If-None-Match", |_| true)
+    parse_tags(headers, IF_NONE_MATCH, "If-None-Match", |_| true)
 }
 
 /// Returns the weak tags in `If-Match`. Compressing proxies weaken tags, and the error should
 /// explain why such a tag never matches.
 pub(super) fn weak_if_match(headers: &HeaderMap) -> Vec<Uuid> {
-    match list(headers, IF_MATCH, "If-Match", |weak| weak) {
+    match parse_tags(headers, IF_MATCH, "If-Match", |weak| weak) {
         Ok(Some(Tags::These(tags))) => tags,
         _ => Vec::new(),
     }
@@ -36,7 +36,7 @@ pub(super) fn conditions(headers: &HeaderMap) -> Result<Vec<Condition>, Error> {
 }
 
 /// Parses a list of tags. `keep` is passed `true` for a weak tag and `false` for a strong one.
-fn list(
+fn parse_tags(
     headers: &HeaderMap,
     header: impl AsHeaderName,
     name: &'static str,

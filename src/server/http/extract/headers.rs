@@ -186,7 +186,7 @@ pub(super) fn parse_content_type(text: &str) -> Result<ContentType, Error> {
 /// Whether `Accept` lists NDJSON with at least the weight of JSON.
 pub(in crate::http) fn prefers_ndjson(headers: &HeaderMap) -> bool {
     let ranges = headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-    let ranges: Vec<_> = ranges.flat_map(|value| value.split(',')).map(weighted).collect();
+    let ranges: Vec<_> = ranges.flat_map(|value| value.split(',')).map(split_weight).collect();
     let weight = |wanted: &str| {
         let named = ranges.iter().filter(|(name, _)| name.eq_ignore_ascii_case(wanted));
         named.map(|(_, weight)| *weight).fold(0.0, f32::max)
@@ -195,7 +195,7 @@ pub(in crate::http) fn prefers_ndjson(headers: &HeaderMap) -> bool {
 }
 
 /// Splits an `Accept` entry into its media type and weight (RFC 9110, section 12.5.1).
-fn weighted(range: &str) -> (&str, f32) {
+fn split_weight(range: &str) -> (&str, f32) {
     let mut parts = range.split(';').map(str::trim);
     let name = parts.next().unwrap_or_default();
     let weight = parts.find_map(|part| part.strip_prefix("q=").or(part.strip_prefix("Q=")));

@@ -4,7 +4,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_path_to_error::Segment;
 
-use super::unknown::{note, unknown_field};
+use super::unknown::{field_hint, unknown_field};
 use crate::ops::Error;
 use kvs_client::api::code::Code;
 use kvs_client::api::request::Object;
@@ -52,10 +52,10 @@ fn explain(error: &serde_path_to_error::Error<serde_json::Error>) -> Error {
         let known: Vec<_> = rest.split('`').skip(1).step_by(2).collect();
         unknown_field(field, &known)
     } else if let Some(missing) = message.strip_prefix("missing field ") {
-        Error::bad(format!("{missing} is missing{}", note(missing.trim_matches('`'))))
+        Error::bad(format!("{missing} is missing{}", field_hint(missing.trim_matches('`'))))
     } else {
         let message: String = message.chars().take(MESSAGE_CHARS_MAX).collect();
-        Error::bad(format!("{message}{}", note(field)))
+        Error::bad(format!("{message}{}", field_hint(field)))
     };
     let mut place = String::new();
     for segment in path {

@@ -48,22 +48,22 @@ pub(super) fn operations(
     let entries: Vec<&RawValue> = serde_json::from_str(list.get()).map_err(not_a_list)?;
     let mut operations = Vec::new();
     for (index, entry) in entries.into_iter().enumerate() {
-        let parsed = operation(entry, body);
+        let parsed = parse_operation(entry, body);
         operations.push(parsed.map_err(|error| error.at(format!("operation {index}")))?);
     }
     Ok(Patch::Operations(operations))
 }
 
-fn operation(entry: &RawValue, body: &Bytes) -> Result<PatchOperation, Error> {
+fn parse_operation(entry: &RawValue, body: &Bytes) -> Result<PatchOperation, Error> {
     let fields: PatchFields<'_> = json::object(entry.get().as_bytes())?;
-    let path = pointer("path", &fields.path)?;
+    let path = parse_pointer("path", &fields.path)?;
     let value = || {
         let value = fields.value.ok_or(Error::bad("`value` is missing"))?;
         Ok::<_, Error>(text_of(value, body))
     };
     let from = || {
         let text = fields.from.and_then(|from| serde_json::from_str::<String>(from.get()).ok());
-        pointer("from", &text.ok_or(Error::bad("`from` is missing or not a string"))?)
+        parse_pointer("from", &text.ok_or(Error::bad("`from` is missing or not a string"))?)
     };
     Ok(match fields.op.as_str() {
         "add" => PatchOperation::Add(path, value()?),
@@ -89,6 +89,6 @@ fn operation(entry: &RawValue, body: &Bytes) -> Result<PatchOperation, Error> {
     })
 }
 
-fn pointer(name: &str, text: &str) -> Result<Pointer, Error> {
+fn parse_pointer(name: &str, text: &str) -> Result<Pointer, Error> {
     Pointer::parse(text).map_err(|error| Error::bad(format!("`{name}`: {error}")))
 }

@@ -23,10 +23,10 @@ pub(in crate::http) fn byte_range(
 ) -> Result<Option<Range<usize>>, Error> {
     let mut given = headers.get_all(RANGE).iter();
     let (Some(range), None) = (given.next(), given.next()) else { return Ok(None) };
-    if size == 0 || !is_current(headers, &etag(version)) {
+    if size == 0 || !if_range_matches(headers, &etag(version)) {
         return Ok(None);
     }
-    match range.to_str().ok().and_then(|range| single(range, size)) {
+    match range.to_str().ok().and_then(|range| parse_single_range(range, size)) {
         Some(range) if range.is_empty() => {
             let detail = format!("the value is only {size} bytes long; request a range within it");
             Err(Error::new(Code::RangeNotSatisfiable, detail))
@@ -37,7 +37,7 @@ pub(in crate::http) fn byte_range(
 
 /// Whether `If-Range` is absent or matches `tag`. Weak tags and dates never match, because they
 /// could let a client combine parts of different values.
-fn is_current(headers: &HeaderMap, tag: &HeaderValue) -> bool {
+fn if_range_matches(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     let mut given = headers.get_all(IF_RANGE).iter();
     match (given.next(), given.next()) {
         (None, _) => true,
@@ -47,7 +47,7 @@ fn is_current(headers: &HeaderMap, tag: &HeaderValue) -> bool {
 }
 
 /// Parses a single byte range and clamps its end to `size`.
-fn single(header: &str, size: usize) -> Option<Range<usize>> {
+fn parse_single_range(header: &str, size: usize) -> Option<Range<usize>> {
     let (unit, set) = header.split_once('=')?;
     if !unit.eq_ignore_ascii_case("bytes") {
         return None;
@@ -56,18 +56,18 @@ fn single(header: &str, size: usize) -> Option<Range<usize>> {
     let mut specs = specs.filter(|spec| !spec.is_empty());
     let (Some(spec), None) = (specs.next(), specs.next()) else { return None };
     match spec.split_once('-')? {
-        ("", length) => Some(size.saturating_sub(position(length)?)..size),
-        (first, "") => Some(position(first)?..size),
+        ("", length) => Some(size.saturating_sub(parse_offset(length)?)..size),
+        (first, "") => Some(parse_offset(first)?..size),
         (first, last) => {
-            let first = position(first)?;
-            let last = position(last)?;
+            let first = parse_offset(first)?;
+            let last = parse_offset(last)?;
             (first <= last).then(|| first..last.saturating_add(1).min(size))
         }
     }
 }
 
 /// Parses a byte offset, saturating on overflow.
-fn position(digits: &str) -> Option<usize> {
+fn parse_offset(digits: &str) -> Option<usize> {
     let is_number = !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
     is_number.then(|| digits.parse().unwrap_or(usize::MAX))
 }

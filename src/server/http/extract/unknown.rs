@@ -60,7 +60,7 @@ pub(super) fn unknown_field(name: &str, known: &[&str]) -> Error {
     let plain = snake_case(name);
     let hint = HINTS.iter().find(|(names, _)| names.contains(&plain.as_str()));
     let advice = match (nearest(&plain, known), hint) {
-        (Some(nearest), _) => format!("did you mean `{nearest}`{}?", note(nearest)),
+        (Some(nearest), _) => format!("did you mean `{nearest}`{}?", field_hint(nearest)),
         (None, Some((_, hint))) => (*hint).to_owned(),
         (None, None) if known.is_empty() => "this operation takes no parameters".to_owned(),
         (None, None) => format!("expected one of `{}`", known.join("`, `")),
@@ -69,7 +69,7 @@ pub(super) fn unknown_field(name: &str, known: &[&str]) -> Error {
 }
 
 /// Returns an explanation to put after the name of a field, or nothing.
-pub(super) fn note(field: &str) -> String {
+pub(super) fn field_hint(field: &str) -> String {
     let note = NOTES.iter().find(|(name, _)| *name == field);
     note.map(|(_, note)| format!(" ({note})")).unwrap_or_default()
 }

@@ -30,7 +30,7 @@ pub(in crate::http) struct ParsedSwap {
 pub(super) fn parse_swap(body: &Bytes) -> Result<ParsedSwap, Error> {
     let SwapBody { expected, data, text, data_base64, delete, content_type, ttl, uuid } =
         json::object(body)?;
-    let condition = condition(expected, body)?;
+    let condition = parse_condition(expected, body)?;
     let has_value = data.is_some() || text.is_some() || data_base64.is_some();
     if has_value == delete {
         let detail = r#"specify exactly one of `data`, `text`, `data_base64` and `"delete": true`"#;
@@ -62,19 +62,19 @@ pub(in crate::http) fn parse_txn(body: &Bytes, limits: &LimitsConfig) -> Result<
     for (index, entry) in compare.into_iter().enumerate() {
         let at = |error: Error| error.at(format!("compare[{index}]"));
         let key = Key::parse(&entry.key).map_err(|error| at(error.into()))?;
-        conditions.push((key, condition(entry.expected, body).map_err(at)?));
+        conditions.push((key, parse_condition(entry.expected, body).map_err(at)?));
     }
     Ok(Txn {
         compare: conditions,
-        success: operations("success", success, body, limits)?,
-        failure: operations("failure", failure, body, limits)?,
+        success: parse_operations("success", success, body, limits)?,
+        failure: parse_operations("failure", failure, body, limits)?,
         uuid,
         content_bytes_max: 0,
     })
 }
 
 /// Converts the entries of `list`. An error says where it is, as in `success[3].put`.
-fn operations(
+fn parse_operations(
     list: &str,
     entries: Vec<OperationBody<'_>>,
     body: &Bytes,
@@ -83,10 +83,12 @@ fn operations(
     let mut operations = Vec::new();
     for (index, entry) in entries.into_iter().enumerate() {
         let (verb, operation) = match (entry.put, entry.patch, entry.delete, entry.get) {
-            (Some(fields), None, None, None) => ("put", put(fields, body)),
-            (None, Some(fields), None, None) => ("patch", patch(&fields, body, limits)),
-            (None, None, Some(fields), None) => ("delete", write(&fields.key, Change::Delete)),
-            (None, None, None, Some(fields)) => ("get", get(&fields.key)),
+            (Some(fields), None, None, None) => ("put", parse_put(fields, body)),
+            (None, Some(fields), None, None) => ("patch", parse_patch(&fields, body, limits)),
+            (None, None, Some(fields), None) => {
+                ("delete", write_operation(&fields.key, Change::Delete))
+            }
+            (None, None, None, Some(fields)) => ("get", get_operation(&fields.key)),
             _ => {
                 let error = Error::bad("specify exactly one of `put`, `patch`, `delete` and `get`");
                 return Err(error.at(format!("{list}[{index}]")));
@@ -97,30 +99,37 @@ fn operations(
     Ok(operations)
 }
 
-fn put(fields: PutBody<'_>, body: &Bytes) -> Result<Operation, Error> {
+fn parse_put(fields: PutBody<'_>, body: &Bytes) -> Result<Operation, Error> {
     let PutBody { key, data, text, data_base64, content_type, ttl } = fields;
-    write(&key, ValueFields { data, text, data_base64, content_type, ttl }.into_put(body)?)
+    write_operation(
+        &key,
+        ValueFields { data, text, data_base64, content_type, ttl }.into_put(body)?,
+    )
 }
 
-fn patch(fields: &PatchBody<'_>, body: &Bytes, limits: &LimitsConfig) -> Result<Operation, Error> {
+fn parse_patch(
+    fields: &PatchBody<'_>,
+    body: &Bytes,
+    limits: &LimitsConfig,
+) -> Result<Operation, Error> {
     let patch = match (fields.merge, fields.patch) {
         (Some(merge), None) => Patch::Merge(text_of(merge, body)),
         (None, Some(list)) => patch::operations(list, body, limits)?,
         _ => return Err(Error::bad("specify exactly one of `merge` and `patch`")),
     };
     let change = PatchChange::new(patch, Lifetime::Keep, limits.value_bytes_max);
-    write(&fields.key, Change::Patch(Box::new(change)))
+    write_operation(&fields.key, Change::Patch(Box::new(change)))
 }
 
-fn write(key: &str, change: Change) -> Result<Operation, Error> {
+fn write_operation(key: &str, change: Change) -> Result<Operation, Error> {
     Ok(Operation::Write(Key::parse(key)?, change))
 }
 
-fn get(key: &str) -> Result<Operation, Error> {
+fn get_operation(key: &str) -> Result<Operation, Error> {
     Ok(Operation::Get(Key::parse(key)?))
 }
 
-fn condition(expected: ExpectedBody<'_>, body: &Bytes) -> Result<Condition, Error> {
+fn parse_condition(expected: ExpectedBody<'_>, body: &Bytes) -> Result<Condition, Error> {
     let version = match (expected.uuid, expected.timestamp) {
         (Some(uuid), Some(timestamp)) => Some(Expected::Version { uuid, timestamp }),
         (Some(uuid), None) => Some(Expected::Uuid(uuid)),
@@ -170,13 +179,13 @@ impl ValueFields<'_> {
             Some(text) => parse_content_type(&text)?,
             None => default_type,
         };
-        let lifetime = self.ttl.as_deref().map(lifetime).transpose()?.unwrap_or_default();
+        let lifetime = self.ttl.as_deref().map(parse_ttl).transpose()?.unwrap_or_default();
         Ok(Change::put(content_type, bytes, lifetime))
     }
 }
 
 /// Parses a `ttl` field, which is a string or a whole number of seconds.
-fn lifetime(ttl: &RawValue) -> Result<Lifetime, Error> {
+fn parse_ttl(ttl: &RawValue) -> Result<Lifetime, Error> {
     // Of the other JSON types, only an integer parses as a duration.
     let text = serde_json::from_str(ttl.get()).unwrap_or_else(|_| ttl.get().to_owned());
     Ttl::try_from(text).map(|ttl| ttl.0).map_err(|detail| Error::new(Code::BadDuration, detail))

@@ -16,11 +16,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
-use super::{Need, refusal};
+use super::{ForwardKind, error_response};
 use crate::http::extract::Forwarder;
 use crate::http::relay::{
     BODY_BYTES_MAX, CHUNK_BYTES, HEARTBEAT, REQUEST_HEADERS, RequestHead, ResponseHead,
-    SILENCE_MAX, pack, unpack,
+    SILENCE_MAX, decode_headers, encode_headers,
 };
 use crate::http::respond::{KVS_SEEN, ProblemResponse};
 use crate::http::router;
@@ -47,7 +47,7 @@ pub async fn serve_sites(
             () = stop.cancelled() => break,
             Some(_) = tasks.join_next() => {}
             Some(request) = requests.recv() => {
-                tasks.spawn(answer(Arc::clone(&ops), router.clone(), request));
+                tasks.spawn(serve_forwarded(Arc::clone(&ops), router.clone(), request));
             }
         }
     }
@@ -57,7 +57,7 @@ pub async fn serve_sites(
 }
 
 /// Returns `None` if the stream fails or the site breaks the protocol.
-async fn answer(ops: Arc<Ops>, router: Router, forwarded: Forwarded) -> Option<()> {
+async fn serve_forwarded(ops: Arc<Ops>, router: Router, forwarded: Forwarded) -> Option<()> {
     let Forwarded { site, address, mut stream, ended } = forwarded;
     let head = ended.run_until_cancelled(stream.receive_within(SILENCE_MAX)).await?.ok()??;
     let RequestHead { method, target, mut headers, rights, body_bytes } =
@@ -66,7 +66,7 @@ async fn answer(ops: Arc<Ops>, router: Router, forwarded: Forwarded) -> Option<(
     let method: Method = method.parse().ok()?;
     let uri: Uri = target.parse().ok()?;
     let left = ended.child_token();
-    let admitted = if Need::of(&method, &uri).is_some() && body_bytes <= BODY_BYTES_MAX {
+    let admitted = if ForwardKind::of(&method, &uri).is_some() && body_bytes <= BODY_BYTES_MAX {
         ops.gate().admit_forwarded(site, rights, body_bytes, left.clone())
     } else {
         Err(Error::fixed(Code::OutOfScope, "a hub only runs requests for strong keys and sessions"))
@@ -79,16 +79,16 @@ async fn answer(ops: Arc<Ops>, router: Router, forwarded: Forwarded) -> Option<(
             let sender = Forwarder { caller: caller.clone(), address: address.ip().to_canonical() };
             let mut request = request.extension(sender).body(body).ok()?;
             headers.retain(|(name, _)| REQUEST_HEADERS.contains(&name.as_str()));
-            *request.headers_mut() = unpack(headers);
+            *request.headers_mut() = decode_headers(headers);
             if request.headers().contains_key(KVS_SEEN) {
                 // The site has waited for these writes. The header only stays to make `wait` valid.
                 request.headers_mut().insert(KVS_SEEN, HeaderValue::from_static(""));
             }
             reword_error(&uri, run(router, request, &mut stream, &left).await)
         }
-        Err(error) => refusal(&uri, error),
+        Err(error) => error_response(&uri, error),
     };
-    ended.run_until_cancelled(reply(&mut stream, response)).await?
+    ended.run_until_cancelled(send_response(&mut stream, response)).await?
 }
 
 async fn read_body(stream: &mut Stream, bytes: usize) -> Option<Body> {
@@ -133,19 +133,19 @@ fn reword_error(uri: &Uri, response: Response) -> Response {
         return response;
     };
     let error = match code {
-        Code::NoQuorum => Error::cut_off("no majority of the voters answered the hub"),
-        Code::Syncing => Error::cut_off("the hub is not ready"),
+        Code::NoQuorum => Error::hub_unreachable("no majority of the voters answered the hub"),
+        Code::Syncing => Error::hub_unreachable("the hub is not ready"),
         Code::ShuttingDown => Error::fixed(code, "this site's hub is stopping; try again"),
         Code::ReadOnly => {
             Error::fixed(code, "this site's hub is read-only; run `kvs mode normal` there")
         }
         _ => return response,
     };
-    refusal(uri, error)
+    error_response(uri, error)
 }
 
-async fn reply(stream: &mut Stream, response: Response) -> Option<()> {
-    let headers = pack(response.headers(), |name| !WITHHELD_HEADERS.contains(&name));
+async fn send_response(stream: &mut Stream, response: Response) -> Option<()> {
+    let headers = encode_headers(response.headers(), |name| !WITHHELD_HEADERS.contains(&name));
     let head = ResponseHead { status: response.status().as_u16(), headers };
     send(stream, &serde_json::to_vec(&head).ok()?).await?;
     let mut body = response.into_body();

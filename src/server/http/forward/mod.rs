@@ -14,13 +14,13 @@ pub(super) use site::divert;
 
 use super::consul;
 use super::extract::unescape;
-use super::relay::pairs;
+use super::relay::query_pairs;
 use crate::ops::Error;
 use crate::ops::consul::key_of;
 use kvs_core::model::{Key, Prefix, TextPrefix};
 
 /// What a request needs the hub for.
-enum Need {
+enum ForwardKind {
     Key(Key),
     List(Prefix),
     /// Consul's keys by prefix.
@@ -30,10 +30,10 @@ enum Need {
     Txn,
 }
 
-impl Need {
+impl ForwardKind {
     /// Returns `None` if a site answers the request itself, and a hub therefore refuses it.
     fn of(method: &Method, uri: &Uri) -> Option<Self> {
-        let is_consul = consul::serves(uri);
+        let is_consul = consul::is_consul_path(uri);
         let path = uri.path().get(if is_consul { consul::BASE.len() } else { 0 }..)?;
         if path == "/txn" {
             return Some(Self::Txn);
@@ -45,7 +45,8 @@ impl Need {
         let rest = unescape(rest, false).ok()?;
         let is_read = method.is_safe();
         let has = |name| consul::parameter(uri, name).is_some();
-        let asks = |wanted| pairs(uri).any(|it| unescape(it, true).is_ok_and(|it| it == wanted));
+        let asks =
+            |wanted| query_pairs(uri).any(|it| unescape(it, true).is_ok_and(|it| it == wanted));
         let strong = |key: Option<Key>| key.filter(Key::is_strong).map(Self::Key);
         match (is_consul, route) {
             (true, "kv") if is_read && has("stale") => None,
@@ -65,8 +66,8 @@ impl Need {
 }
 
 /// Words an error in the way of the API that `uri` belongs to.
-fn refusal(uri: &Uri, error: Error) -> Response {
-    if consul::serves(uri) {
+fn error_response(uri: &Uri, error: Error) -> Response {
+    if consul::is_consul_path(uri) {
         consul::ConsulError::from(error).into_response()
     } else {
         error.into_response()

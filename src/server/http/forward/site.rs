@@ -8,7 +8,7 @@ use axum::http::Method;
 use axum::middleware::Next;
 use axum::response::Response;
 
-use super::{Need, refusal};
+use super::{ForwardKind, error_response};
 use crate::http::consul;
 use crate::http::extract::{RequestBody, authenticate_with};
 use crate::http::relay::{BODY_BYTES_MAX, Relay};
@@ -22,26 +22,28 @@ pub(in crate::http) async fn divert(
     next: Next,
 ) -> Response {
     let uri = request.uri().clone();
-    let Some(need) = Need::of(request.method(), &uri) else { return next.run(request).await };
-    let relay = Relay::new(&request, request.method().is_safe() && !consul::serves(&uri));
-    if matches!(need, Need::Txn) {
+    let Some(need) = ForwardKind::of(request.method(), &uri) else {
+        return next.run(request).await;
+    };
+    let relay = Relay::new(&request, request.method().is_safe() && !consul::is_consul_path(&uri));
+    if matches!(need, ForwardKind::Txn) {
         request.extensions_mut().insert(relay);
         return next.run(request).await;
     }
     Box::pin(read_and_send(relay, &ops, need, request))
         .await
-        .unwrap_or_else(|error| refusal(&uri, error))
+        .unwrap_or_else(|error| error_response(&uri, error))
 }
 
 async fn read_and_send(
     relay: Relay,
     ops: &Arc<Ops>,
-    need: Need,
+    need: ForwardKind,
     request: Request,
 ) -> Result<Response, Error> {
     let (mut parts, body) = request.into_parts();
-    let caller = if consul::serves(&parts.uri) {
-        let token = if ops.gate().asks_for_tokens() {
+    let caller = if consul::is_consul_path(&parts.uri) {
+        let token = if ops.gate().requires_tokens() {
             consul::token(&parts.headers, &parts.uri)?
         } else {
             None
@@ -53,10 +55,12 @@ async fn read_and_send(
     let is_write = !parts.method.is_safe();
     // The hub checks every right. This gives the same answer while the site is cut off.
     match need {
-        Need::Key(key) => caller.check(&key, if is_write { Right::SWAP } else { Right::READ })?,
-        Need::List(prefix) => caller.check_read_prefix(&prefix)?,
-        Need::Tree(prefix) if !is_write => caller.check_list_in_scope(&prefix)?,
-        Need::Tree(_) | Need::Sessions | Need::Txn => {}
+        ForwardKind::Key(key) => {
+            caller.check(&key, if is_write { Right::SWAP } else { Right::READ })?;
+        }
+        ForwardKind::List(prefix) => caller.check_read_prefix(&prefix)?,
+        ForwardKind::Tree(prefix) if !is_write => caller.check_list_in_scope(&prefix)?,
+        ForwardKind::Tree(_) | ForwardKind::Sessions | ForwardKind::Txn => {}
     }
     let max = if parts.method == Method::PUT { STRONG_VALUE_BYTES_MAX } else { BODY_BYTES_MAX };
     let mut body = RequestBody::from_request(Request::from_parts(parts, body), ops).await?;

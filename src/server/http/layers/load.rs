@@ -1,10 +1,10 @@
 //! Detects overload, so the node can reject some requests quickly and serve the rest on time.
 //!
 //! Excess requests queue up invisibly in socket buffers. Like `toobusy-js`, we detect this by
-//! timing one turn of the scheduler, in which every ready connection runs once. A slow turn that
+//! timing one cycle of the scheduler, in which every ready connection runs once. A slow cycle that
 //! serves few requests is ignored, since it means the machine is busy with something else.
 //!
-//! Only the clients that cause the overload are rejected: each sender keeps a share of every turn.
+//! Only the clients that cause the overload are rejected: each sender keeps a share of every cycle.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash};
@@ -19,11 +19,11 @@ use kvs_client::api::code::Code;
 use kvs_runtime::clock::Clock;
 use kvs_store::OverloadDetector;
 
-/// Turns longer than this indicate overload.
-const TURN_MAX: Duration = Duration::from_millis(10);
-/// Turns that serve fewer requests than this are ignored.
+/// Cycles longer than this indicate overload.
+const CYCLE_MAX: Duration = Duration::from_millis(10);
+/// Cycles that serve fewer requests than this are ignored.
 const REQUESTS_MIN: u64 = 100;
-/// How many requests of one sender are served in each turn, even under overload.
+/// How many requests of one sender are served in each cycle, even under overload.
 const SHARE: u32 = 64;
 const MEASURE_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -35,14 +35,14 @@ pub(super) struct LoadShedder {
     requests: AtomicU64,
     is_shedding: AtomicBool,
     /// Locked during a measurement.
-    turns: Mutex<SchedulerTurns>,
+    lag: Mutex<SchedulerLag>,
     /// The requests since the last measurement, by the hash of their sender. Only counted under
     /// overload.
     senders: parking_lot::Mutex<HashMap<u64, u32>>,
 }
 
 #[derive(Default)]
-struct SchedulerTurns {
+struct SchedulerLag {
     measured_at: Option<Instant>,
     overload: OverloadDetector,
 }
@@ -53,7 +53,7 @@ impl LoadShedder {
             clock,
             requests: 0.into(),
             is_shedding: false.into(),
-            turns: Mutex::default(),
+            lag: Mutex::default(),
             senders: HashMap::new().into(),
         }
     }
@@ -72,23 +72,23 @@ impl LoadShedder {
     pub(super) async fn is_overloaded(&self) -> bool {
         let clock = &self.clock;
         self.requests.fetch_add(1, Ordering::Relaxed);
-        if let Ok(mut turns) = self.turns.try_lock()
-            && turns.measured_at.is_none_or(|at| clock.instant() - at >= MEASURE_INTERVAL)
+        if let Ok(mut lag) = self.lag.try_lock()
+            && lag.measured_at.is_none_or(|at| clock.instant() - at >= MEASURE_INTERVAL)
         {
             let began = clock.instant();
             let before = self.requests.load(Ordering::Relaxed);
             tokio::task::yield_now().await;
             let served = self.requests.load(Ordering::Relaxed) - before;
             let now = clock.instant();
-            let is_high = now - began > TURN_MAX && served >= REQUESTS_MIN;
-            turns.overload.note(is_high, now);
-            let is_shedding = is_high && turns.overload.is_sustained(now);
+            let is_high = now - began > CYCLE_MAX && served >= REQUESTS_MIN;
+            lag.overload.note(is_high, now);
+            let is_shedding = is_high && lag.overload.is_sustained(now);
             if is_shedding {
-                turns.overload.note_rejection(now);
+                lag.overload.note_rejection(now);
             }
             self.is_shedding.store(is_shedding, Ordering::Relaxed);
             self.senders.lock().clear();
-            turns.measured_at = Some(now);
+            lag.measured_at = Some(now);
         }
         self.is_shedding.load(Ordering::Relaxed)
     }
@@ -101,12 +101,12 @@ mod tests {
     use super::*;
     use kvs_runtime::clock::Fixed;
 
-    /// Simulates 200 ms turns and returns whether the first request of the last turn was rejected.
-    async fn serve(turns: usize, requests: u64) -> bool {
+    /// Simulates 200 ms cycles and returns whether the first request of the last one was rejected.
+    async fn serve(cycles: usize, requests: u64) -> bool {
         let source = Fixed::still(0, 1);
         let shedder = Arc::new(LoadShedder::new(Clock::from_source(source.clone())));
         let mut is_rejected = false;
-        for _ in 0..turns {
+        for _ in 0..cycles {
             let is_overloaded = |took| {
                 let shedder = shedder.clone();
                 let source = source.clone();
@@ -115,7 +115,7 @@ mod tests {
                     shedder.is_overloaded().await
                 })
             };
-            // The other requests run while the first one is measuring the turn.
+            // The other requests run while the first one is measuring the cycle.
             let first = is_overloaded(MEASURE_INTERVAL);
             let took = Duration::from_millis(200) / u32::try_from(requests).unwrap();
             let others: Vec<_> = (0..requests).map(|_| is_overloaded(took)).collect();
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_are_rejected_while_long_turns_serve_many() {
+    async fn requests_are_rejected_while_long_cycles_serve_many() {
         assert!(!serve(3, 2 * REQUESTS_MIN).await, "a burst may wait");
         assert!(serve(6, 2 * REQUESTS_MIN).await);
         assert!(!serve(6, REQUESTS_MIN / 2).await, "the load comes from elsewhere");

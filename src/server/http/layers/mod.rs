@@ -28,7 +28,7 @@ use futures_util::FutureExt as _;
 
 use browsers::OriginPolicy;
 use load::LoadShedder;
-use observe::{Observer, panicked};
+use observe::{Observer, panic_error};
 use recheck::recheck;
 
 use crate::http::consul;
@@ -51,7 +51,7 @@ async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) 
     let observation = steps.observer.begin(&mut request);
     let cors = steps.guard.origins.cors_headers(request.headers());
     let (mut parts, body) = request.into_parts();
-    let (is_read, is_consul) = (parts.method.is_safe(), consul::serves(&parts.uri));
+    let (is_read, is_consul) = (parts.method.is_safe(), consul::is_consul_path(&parts.uri));
     let result = match steps.guard.intercept(&parts).await {
         Ok(None) => {
             let caller = CallerSlot::default();
@@ -62,7 +62,7 @@ async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) 
                     recheck(&steps.guard.ops, caller, is_read, response)
                 }
                 (Ok(response), None) => Ok(response),
-                (Err(panic), _) => Ok(panicked(&*panic).into_response()),
+                (Err(panic), _) => Ok(panic_error(&*panic).into_response()),
             }
         }
         Ok(Some(preflight)) => Ok(preflight),
@@ -96,7 +96,7 @@ impl Guard {
 
     /// Rejects the request, answers it if it is a preflight, or returns `None` to let it pass.
     async fn intercept(&self, request: &Parts) -> Result<Option<Response>, Error> {
-        let is_health = browsers::is_health(request.uri.path());
+        let is_health = browsers::is_health_check(request.uri.path());
         if !is_health && request.extensions.get().is_some_and(|it: &ConnectionInfo| it.is_surplus) {
             return Err(TOO_MANY_CONNECTIONS);
         }
@@ -113,7 +113,7 @@ impl Guard {
         let is_pipelined =
             extensions.get().is_some_and(|client: &ConnectionInfo| client.is_pipelined);
         // Operators need these to diagnose an overload, but no probe pipelines its requests.
-        if !is_pipelined && (browsers::is_health(uri.path()) || uri.path() == "/metrics") {
+        if !is_pipelined && (browsers::is_health_check(uri.path()) || uri.path() == "/metrics") {
             return false;
         }
         // Behind a proxy or on loopback, many clients have one address. So senders are told apart by
@@ -126,7 +126,10 @@ impl Guard {
 
 /// Returns the token that a request has in any place that its API accepts.
 fn sent_token<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Option<&'a str> {
-    let token =
-        if consul::serves(uri) { consul::token(headers, uri) } else { bearer_token(headers) };
+    let token = if consul::is_consul_path(uri) {
+        consul::token(headers, uri)
+    } else {
+        bearer_token(headers)
+    };
     token.ok().flatten()
 }

@@ -97,7 +97,7 @@ fn request_id(headers: &HeaderMap, clock: &Clock) -> HeaderValue {
     uuid_header(clock.uuid())
 }
 
-pub(super) fn panicked(panic: &(dyn Any + Send)) -> Error {
+pub(super) fn panic_error(panic: &(dyn Any + Send)) -> Error {
     let text = panic.downcast_ref::<&str>().copied();
     let text = text.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
     Error::internal(format!("a handler panicked: {}", text.unwrap_or_default()))

@@ -54,7 +54,7 @@ pub(super) fn route_index(matched: &str) -> Option<usize> {
     ROUTES.iter().position(|route| route.base() == base)
 }
 
-fn settings() -> SchemaSettings {
+fn schema_settings() -> SchemaSettings {
     let mut settings = SchemaSettings::draft2020_12();
     settings.definitions_path = "/components/schemas".into();
     settings.meta_schema = None;
@@ -89,7 +89,7 @@ fn forbid_null(schema: &mut Schema) {
 /// Returns the name, description and schema of each query parameter of `endpoint`.
 pub(super) fn query_parameters(endpoint: &ApiEndpoint) -> Vec<(String, String, Value)> {
     let Some(query) = endpoint.query else { return Vec::new() };
-    let mut settings = settings().for_deserialize();
+    let mut settings = schema_settings().for_deserialize();
     settings.inline_subschemas = true;
     let query = query(&mut settings.into_generator());
     let mut parameters = Vec::new();
@@ -104,8 +104,8 @@ pub(super) fn query_parameters(endpoint: &ApiEndpoint) -> Vec<(String, String, V
 }
 
 fn document() -> Value {
-    let mut requests = for_requests(settings()).into_generator();
-    let mut replies = settings().for_serialize().into_generator();
+    let mut requests = for_requests(schema_settings()).into_generator();
+    let mut replies = schema_settings().for_serialize().into_generator();
     let mut paths = Map::new();
     for route in ROUTES {
         let mut path = Map::new();
@@ -206,7 +206,7 @@ fn describe_operation(
     // OpenAPI does not allow these three headers as parameters.
     let is_param = |name: &str| !["Accept", "Content-Type", "Authorization"].contains(&name);
     parameters.extend(operation.headers.iter().filter(|field| is_param(field.name)).map(|field| {
-        let schema = match pattern(field.name) {
+        let schema = match header_pattern(field.name) {
             Some(pattern) => json!({ "type": "string", "pattern": pattern }),
             None => json!({ "type": "string" }),
         };
@@ -232,7 +232,7 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
     let mut description = None;
     for &media_type in body.media_types {
         if media_type == ANY_TYPE {
-            content.extend([binary()]);
+            content.extend([binary_content()]);
             description = Some("Any `Content-Type` is accepted.".into());
         }
         if let Some(schema) = body.schema {
@@ -243,7 +243,7 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
                 // Generated clients pick a media type by the body's schema, and fail if two share one.
                 _ => is_first.then(|| schema(schemas).into()),
             };
-            content.insert(media_type.to_owned(), media(schema, example));
+            content.insert(media_type.to_owned(), media_type_object(schema, example));
         }
     }
     json_object([
@@ -254,12 +254,12 @@ fn request_body(body: &Payload, schemas: &mut SchemaGenerator) -> Value {
 }
 
 /// Describes raw bytes in the only way that all client generators recognize.
-fn binary() -> (String, Value) {
+fn binary_content() -> (String, Value) {
     (OCTET_STREAM.to_owned(), json!({ "schema": { "type": "string", "format": "binary" } }))
 }
 
 /// Returns the syntax of a request header, if malformed values are rejected.
-fn pattern(name: &str) -> Option<&'static str> {
+fn header_pattern(name: &str) -> Option<&'static str> {
     Some(match name {
         "If-Match" | "If-None-Match" => r#"^(\*|(W/)?"[!#-~]*"(, *(W/)?"[!#-~]*")*)$"#,
         "Kvs-Retry" => "^(true|false)$",
@@ -275,7 +275,7 @@ fn json_object<const N: usize>(json_object: [(&str, Option<Value>); N]) -> Value
     present.collect::<Map<_, _>>().into()
 }
 
-fn media(schema: Option<Value>, example: Option<Value>) -> Value {
+fn media_type_object(schema: Option<Value>, example: Option<Value>) -> Value {
     json_object([("schema", schema), ("example", example)])
 }
 
@@ -296,7 +296,7 @@ fn response(operation: &ApiEndpoint, status: u16, schemas: &mut SchemaGenerator)
         headers.extend(reply.headers.iter().map(|field| header(field)));
         let is_raw = reply.media_types.contains(&ANY_TYPE);
         if is_raw {
-            content.extend([binary()]);
+            content.extend([binary_content()]);
         }
         for &media_type in reply.media_types {
             let schema = match (media_type, reply.schema) {
@@ -309,7 +309,7 @@ fn response(operation: &ApiEndpoint, status: u16, schemas: &mut SchemaGenerator)
             let example = if has_example && media_type == JSON { example } else { None };
             // If JSON were listed for a raw value, generated clients would parse every value.
             let name = if is_raw { ANY_TYPE } else { media_type };
-            content.insert(name.to_owned(), media(Some(schema), example));
+            content.insert(name.to_owned(), media_type_object(Some(schema), example));
         }
     }
     let mut examples = Map::new();

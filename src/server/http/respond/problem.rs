@@ -101,7 +101,7 @@ impl IntoResponse for ProblemResponse {
             .unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
         let headers = response.headers_mut();
         headers.extend(error.retry_after().map(|seconds| (RETRY_AFTER, seconds.into())));
-        headers.extend(challenge(&error).map(|challenge| (WWW_AUTHENTICATE, challenge)));
+        headers.extend(www_authenticate(&error).map(|challenge| (WWW_AUTHENTICATE, challenge)));
         if let Some(position) = error.position {
             response = with_position(response, position);
         }
@@ -120,7 +120,7 @@ impl IntoResponse for Error {
 }
 
 /// Returns the `WWW-Authenticate` header that RFC 6750, section 3 requires for this error.
-fn challenge(error: &Error) -> Option<HeaderValue> {
+fn www_authenticate(error: &Error) -> Option<HeaderValue> {
     let why = match &error.extra {
         Extra::InvalidToken => r#", error="invalid_token""#.to_owned(),
         Extra::MissingScope(scope) => format!(r#", error="insufficient_scope", scope="{scope}""#),

@@ -33,7 +33,7 @@ pub(in crate::http) async fn swap(
     };
     let written = ops.write(&caller, write, query.options(headers.is_retry, permit)).await;
     let written = written.map_err(|error| {
-        ProblemResponse::of_swap(name_mismatch(error, &swap.condition), query.exact.form())
+        ProblemResponse::of_swap(explain_mismatch(error, &swap.condition), query.exact.form())
     })?;
     let previous = written.previous.map(|(uuid, timestamp)| Previous { uuid, timestamp });
     let body =
@@ -42,7 +42,7 @@ pub(in crate::http) async fn swap(
 }
 
 /// Explains a rejection whose `current` may look just like the expected value.
-fn name_mismatch(mut error: Error, condition: &Condition) -> Error {
+fn explain_mismatch(mut error: Error, condition: &Condition) -> Error {
     let (Condition::Expect(expected), Extra::Condition(failed)) = (condition, &error.extra) else {
         return error;
     };

@@ -28,15 +28,15 @@ pub(in crate::http) async fn live() -> Json<Health> {
 }
 
 pub(in crate::http) async fn ready(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
-    NodeStatus::new(&ops).ready().map(Json)
+    NodeStatus::new(&ops).check_ready().map(Json)
 }
 
 pub(in crate::http) async fn strong(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
-    NodeStatus::new(&ops).strong().map(Json)
+    NodeStatus::new(&ops).check_strong_ready().map(Json)
 }
 
 pub(in crate::http) async fn readable(State(ops): State<Arc<Ops>>) -> Result<Json<Health>, Error> {
-    NodeStatus::new(&ops).readable().map(Json)
+    NodeStatus::new(&ops).check_readable().map(Json)
 }
 
 pub(in crate::http) async fn metrics(

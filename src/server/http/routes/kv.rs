@@ -232,7 +232,7 @@ async fn write(
     let written = ops.write(caller, write, query.options(is_retry, permit)).await;
     let written = written
         .map_err(|error| ProblemResponse::of_conditional(error, query.exact.form(), &weak))?;
-    let data = envelope::patched(written.patched.as_ref());
+    let data = envelope::patch_result(written.patched.as_ref());
     let omitted = is_patch && data.is_none();
     let is_new = !deleted && written.previous.is_none();
     let status = if is_new { StatusCode::CREATED } else { StatusCode::OK };

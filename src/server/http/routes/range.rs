@@ -51,7 +51,7 @@ pub(in crate::http) async fn list(
         let body = Children {
             prefix: prefix.as_str().to_owned(),
             children: page.items.iter().map(|it| child(&ops, it)).collect(),
-            next: page.next.as_ref().map(cursor),
+            next: page.next.as_ref().map(encode_cursor),
         };
         ready(Ok(Json(body).into_response()))
     })
@@ -149,7 +149,7 @@ async fn page_response(
                     ..envelope::of_entry(key, entry, form)
                 })
                 .collect(),
-            next: page.next.clone().map(|key| cursor(&ChildPlace::Key(key))),
+            next: page.next.clone().map(|key| encode_cursor(&ChildPlace::Key(key))),
         };
         respond::write_json(&body, to)
     });
@@ -236,7 +236,7 @@ async fn range_response<T, F: Future<Output = Result<Response, Error>>>(
 }
 
 /// Encodes the last item of a page. Directories get a trailing `/`.
-fn cursor(place: &ChildPlace) -> String {
+fn encode_cursor(place: &ChildPlace) -> String {
     URL_SAFE_NO_PAD.encode(match place {
         ChildPlace::Key(key) => key.to_string(),
         ChildPlace::Dir(dir) => format!("{dir}/"),

@@ -36,7 +36,9 @@ pub(in crate::http) async fn heartbeat(
     params: Result<Params<NoParams>, Error>,
 ) -> Result<StatusCode, Error> {
     // `ReadPrefix` would reject a follower whose prefix is outside the site's scope.
-    ops.hear_follower(&caller, &prefix(uri.path())?).and(params).map(|_| StatusCode::NO_CONTENT)
+    ops.on_follower_heartbeat(&caller, &prefix(uri.path())?)
+        .and(params)
+        .map(|_| StatusCode::NO_CONTENT)
 }
 
 pub(in crate::http) async fn list(
@@ -44,5 +46,7 @@ pub(in crate::http) async fn list(
     caller: Caller,
     _: Params<NoParams>,
 ) -> Result<Json<Rollouts>, Error> {
-    Ok(Json(Rollouts { prefixes: RolloutReader { ops: &ops, caller: &caller }.followed().await? }))
+    Ok(Json(Rollouts {
+        prefixes: RolloutReader { ops: &ops, caller: &caller }.followed_prefixes().await?,
+    }))
 }

@@ -74,7 +74,7 @@ fn result(key: Key, result: &OperationResult, form: ContentForm) -> TxnResult<'_
         }
         OperationResult::Patched(entry) => {
             let Version { uuid, timestamp, .. } = entry.header.version;
-            let data = envelope::patched(entry.body.as_ref());
+            let data = envelope::patch_result(entry.body.as_ref());
             TxnResult::Patch { key, uuid, timestamp, omitted: data.is_none(), data }
         }
     }

@@ -65,9 +65,9 @@ pub(in crate::http) async fn watch(
 fn render(at: FeedPosition, event: Event<'_>, to: &mut Vec<u8>) {
     match event {
         Event::Put(key, entry) => append("put", at, &envelope::of_read(key, &entry, Readable), to),
-        Event::BarePut(key, header) => append("put", at, &envelope::bare(key, header), to),
+        Event::BarePut(key, header) => append("put", at, &envelope::of_header(key, header), to),
         Event::Delete(key, header) => append("delete", at, &envelope::of_delete(key, header), to),
-        Event::Expire(key, header) => append("expire", at, &envelope::bare(key, header), to),
+        Event::Expire(key, header) => append("expire", at, &envelope::of_header(key, header), to),
         Event::Superseded(item) => {
             append("superseded", at, &envelope::superseded(&item, Readable), to);
         }

@@ -46,7 +46,7 @@ impl Fixture {
 
     fn on(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let (private, public) = SigningKey::make().unwrap();
+        let (private, public) = SigningKey::generate().unwrap();
         std::fs::write(dir.path().join("a.pem"), &public).unwrap();
         std::fs::write(dir.path().join("a.key"), &private).unwrap();
         let keys = watch::Sender::new(Arc::new(PublicKeys::read(dir.path()).unwrap()));

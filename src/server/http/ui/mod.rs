@@ -35,7 +35,7 @@ static TAG: LazyLock<String> = LazyLock::new(|| {
 
 pub(super) async fn file(uri: Uri, request: HeaderMap) -> Result<Response, Error> {
     let name = match uri.path().strip_prefix("/ui/") {
-        None => return Ok(to_page()),
+        None => return Ok(redirect_to_page()),
         Some("") => "index.html",
         Some(name) => name,
     };
@@ -61,12 +61,17 @@ pub(super) async fn file(uri: Uri, request: HeaderMap) -> Result<Response, Error
 }
 
 /// Sends a browser that asks for `/` to the page. Programs get the list of routes instead.
-pub(super) fn welcome(method: &Method, uri: &Uri, request: &HeaderMap) -> Option<Response> {
+pub(super) fn redirect_browser(
+    method: &Method,
+    uri: &Uri,
+    request: &HeaderMap,
+) -> Option<Response> {
     let is_browser = request.get(ACCEPT)?.to_str().ok()?.contains("text/html");
-    (is_browser && uri.path() == "/" && matches!(*method, Method::GET | Method::HEAD)).then(to_page)
+    (is_browser && uri.path() == "/" && matches!(*method, Method::GET | Method::HEAD))
+        .then(redirect_to_page)
 }
 
 /// The target is relative, so that it also works behind a proxy that adds a prefix.
-fn to_page() -> Response {
+fn redirect_to_page() -> Response {
     Redirect::temporary("ui/").into_response()
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::right::{check_external, check_unreserved};
+use super::right::{check_not_internal, check_unreserved};
 use super::scope::{TokenScope, covered_parts, covers_all, escaped, overlap};
 use super::site::Bounds;
 use super::token::{Claims, Token};
@@ -126,7 +126,7 @@ impl Caller {
 
     /// Cuts `prefix` down to what the caller may read, so that nothing else has to be scanned.
     pub(in crate::ops) fn readable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
-        self.parts(prefix, false, |scope| match scope {
+        self.allowed_parts(prefix, false, |scope| match scope {
             TokenScope::Read(own) => Some(own),
             _ => None,
         })
@@ -134,13 +134,13 @@ impl Caller {
 
     /// Cuts `prefix` down to what the caller may write.
     pub(in crate::ops) fn writable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
-        self.parts(prefix, true, |scope| match scope {
+        self.allowed_parts(prefix, true, |scope| match scope {
             TokenScope::Write(own) => Some(own),
             _ => None,
         })
     }
 
-    fn parts(
+    fn allowed_parts(
         &self,
         prefix: &TextPrefix,
         is_write: bool,
@@ -184,7 +184,7 @@ impl Caller {
     }
 
     pub(crate) fn check_read_prefix(&self, prefix: &Prefix) -> Result<(), Error> {
-        check_external(prefix.as_str())?;
+        check_not_internal(prefix.as_str())?;
         let allowed = self.anyone_may_read
             || self.has_scope(|it| matches!(it, TokenScope::Read(own) if covers_all(own, prefix)));
         self.require(allowed, || scope_name("read", prefix.as_str()))?;
@@ -212,11 +212,11 @@ impl Caller {
     }
 
     fn require(&self, allowed: bool, scope: impl FnOnce() -> String) -> Result<(), Error> {
-        if allowed { Ok(()) } else { Err(self.lacks(scope())) }
+        if allowed { Ok(()) } else { Err(self.missing_scope_error(scope())) }
     }
 
     /// The error for a request that needs `scope`.
-    pub(super) fn lacks(&self, scope: String) -> Error {
+    pub(super) fn missing_scope_error(&self, scope: String) -> Error {
         if let Err(missing) = self.check_token() {
             return missing;
         }

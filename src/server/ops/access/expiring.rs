@@ -22,7 +22,7 @@ pub(super) struct ExpiringTokens(Mutex<BTreeMap<(u64, String), (Claims, u64)>>);
 
 impl ExpiringTokens {
     /// Notes a valid token's use.
-    pub(super) fn used(&self, claims: &Claims, now: Timestamp) {
+    pub(super) fn record_use(&self, claims: &Claims, now: Timestamp) {
         let now = now.seconds();
         let is_long_lived = claims.exp.saturating_sub(claims.iat) > WEEK_SECONDS;
         if !is_long_lived || claims.exp.saturating_sub(now) > WEEK_SECONDS {
@@ -40,7 +40,7 @@ impl ExpiringTokens {
     }
 
     /// Drops the tokens that a new one seems to replace. Any that is still in use comes back.
-    pub(super) fn first_seen(&self, new: &Claims) {
+    pub(super) fn drop_replaced(&self, new: &Claims) {
         self.0.lock().retain(|_, (old, _)| {
             !(old.sub == new.sub && old.scope == new.scope && old.exp < new.exp)
         });
@@ -77,19 +77,19 @@ mod tests {
     fn a_token_is_listed_in_its_last_week_until_its_client_has_moved_on() {
         let tokens = ExpiringTokens::default();
         let (month, week, renewed) = (token("a", 0, 30), token("b", 22, 29), token("c", 25, 55));
-        tokens.used(&month, day(22));
+        tokens.record_use(&month, day(22));
         assert_eq!(tokens.list(day(22)), []);
-        tokens.used(&month, day(23));
-        tokens.used(&week, day(23));
+        tokens.record_use(&month, day(23));
+        tokens.record_use(&week, day(23));
         assert_eq!(tokens.list(day(24)), std::slice::from_ref(&month));
         assert_eq!(tokens.list(day(25)), [], "it is no longer in use");
-        tokens.used(&month, day(25));
-        tokens.first_seen(&renewed);
+        tokens.record_use(&month, day(25));
+        tokens.drop_replaced(&renewed);
         assert_eq!(tokens.list(day(25)), []);
-        tokens.used(&month, day(25));
+        tokens.record_use(&month, day(25));
         assert_eq!(tokens.list(day(25)), [month], "another client still has it");
         for at in 0..2 * LISTED_MAX {
-            tokens.used(&token(&at.to_string(), 0, 31), day(25));
+            tokens.record_use(&token(&at.to_string(), 0, 31), day(25));
         }
         let listed = tokens.list(day(25));
         assert_eq!((listed.len(), listed[0].jti.as_str()), (LISTED_MAX, "a"));

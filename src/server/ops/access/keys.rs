@@ -49,7 +49,7 @@ impl PublicKeys {
     /// # Errors
     /// Fails if there are none, or if any is not a public key.
     pub fn read(dir: &Path) -> Result<Self, CertificateError> {
-        let (keys, fault) = Self::default().read_again(dir)?;
+        let (keys, fault) = Self::default().reload(dir)?;
         match fault {
             Some(fault) => Err(fault),
             None if keys.0.is_empty() => Err(no_key(dir, "public key (*.pem)")),
@@ -59,7 +59,7 @@ impl PublicKeys {
 
     /// Rereads `dir` and returns the keys along with the last file error. A damaged file keeps its
     /// previous key, whereas deleting a file removes its key.
-    fn read_again(&self, dir: &Path) -> Result<(Self, Option<CertificateError>), CertificateError> {
+    fn reload(&self, dir: &Path) -> Result<(Self, Option<CertificateError>), CertificateError> {
         let fail = |error| unreadable(dir, &error);
         let mut keys = BTreeMap::new();
         let mut fault = None;
@@ -100,7 +100,7 @@ impl PublicKeys {
         while stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await.is_some() {
             let before = Arc::clone(&keys.borrow());
             let (known, path) = (Arc::clone(&before), dir.clone());
-            let read = blocking::run(move || known.read_again(&path));
+            let read = blocking::run(move || known.reload(&path));
             let Some(read) = stop.run_until_cancelled(read).await else { return };
             let (now, fault) = match read {
                 Ok((now, fault)) => (Arc::new(now), fault),
@@ -166,7 +166,7 @@ impl SigningKey {
     ///
     /// # Errors
     /// Fails if the system's random number generator fails.
-    pub fn make() -> Result<(String, String), ring::error::Unspecified> {
+    pub fn generate() -> Result<(String, String), ring::error::Unspecified> {
         let seed: [u8; SEED_BYTES] = ring::rand::generate(&SystemRandom::new())?.expose();
         let pair =
             Ed25519KeyPair::from_seed_unchecked(&seed).map_err(|_| ring::error::Unspecified)?;
@@ -226,7 +226,7 @@ mod tests {
     fn the_directory_must_contain_only_public_keys() {
         let dir = tempfile::tempdir().unwrap();
         assert!(PublicKeys::read(dir.path()).unwrap_err().0.contains("no public key"));
-        let (private, public) = SigningKey::make().unwrap();
+        let (private, public) = SigningKey::generate().unwrap();
         std::fs::write(dir.path().join("a.pem"), &public).unwrap();
         std::fs::write(dir.path().join("note.txt"), "no key").unwrap();
         let keys = PublicKeys::read(dir.path()).unwrap();
@@ -244,18 +244,18 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let [first, second] = ["a.pem", "b.pem"].map(|name| {
             let path = dir.path().join(name);
-            std::fs::write(&path, SigningKey::make().unwrap().1).unwrap();
+            std::fs::write(&path, SigningKey::generate().unwrap().1).unwrap();
             path
         });
         let keys = PublicKeys::read(dir.path()).unwrap();
         std::fs::write(&second, "half a copy").unwrap();
-        let (same, fault) = keys.read_again(dir.path()).unwrap();
+        let (same, fault) = keys.reload(dir.path()).unwrap();
         assert_eq!((&same, fault.is_some()), (&keys, true));
         std::fs::remove_file(&first).unwrap();
-        let (one, fault) = keys.read_again(dir.path()).unwrap();
+        let (one, fault) = keys.reload(dir.path()).unwrap();
         assert_eq!((one.0.len(), fault.is_some()), (1, true), "the deleted key is gone");
         std::fs::remove_file(&second).unwrap();
-        let (none, fault) = one.read_again(dir.path()).unwrap();
+        let (none, fault) = one.reload(dir.path()).unwrap();
         assert!(none.0.is_empty() && fault.is_none());
     }
 }

@@ -140,7 +140,7 @@ impl AccessControl {
     }
 
     /// Counts a request that needs no token against the rate limits of its address.
-    pub(super) fn admit_anyone(&self, client: Option<IpAddr>) -> Result<(), Error> {
+    pub(super) fn admit_anonymous(&self, client: Option<IpAddr>) -> Result<(), Error> {
         self.rates.count(None, self.limited_address(client))
     }
 
@@ -180,7 +180,7 @@ impl AccessControl {
     }
 
     /// Waits until the caller's token becomes invalid, and returns the reason.
-    pub(super) async fn invalidated(&self, caller: &Caller) -> TokenError {
+    pub(super) async fn await_invalidation(&self, caller: &Caller) -> TokenError {
         let (Some(token), Some(keys)) = (caller.verified_token(), &self.keys) else {
             return pending().await;
         };
@@ -191,11 +191,11 @@ impl AccessControl {
             // These fail only during shutdown.
             Ok(_) = system.wait_for(|system| token.is_revoked(system)) => TokenError::Revoked,
             Ok(_) = keys.wait_for(|keys| !keys.contains(&token.key)) => TokenError::UnknownKey,
-            () = self.expired(token) => TokenError::Expired,
+            () = self.await_expiry(token) => TokenError::Expired,
         }
     }
 
-    async fn expired(&self, token: &Token) {
+    async fn await_expiry(&self, token: &Token) {
         loop {
             let now = self.clock.now();
             let left = token.claims.expires_at().since(now);
@@ -203,7 +203,7 @@ impl AccessControl {
                 return;
             }
             // A watch can be a client's only request for weeks.
-            self.expiring.used(&token.claims, now);
+            self.expiring.record_use(&token.claims, now);
             tokio::time::sleep(left.min(EXPIRY_POLL_INTERVAL)).await;
         }
     }
@@ -228,15 +228,15 @@ impl AccessControl {
             _ => {
                 let keys = Arc::clone(&keys.borrow());
                 let token = self.verify_signature(text, &keys, address)?;
-                self.remember(text, &token);
-                self.expiring.first_seen(&token.claims);
+                self.cache_token(text, &token);
+                self.expiring.drop_replaced(&token.claims);
                 token
             }
         };
         if token.is_revoked(&self.system.borrow()) {
             return Err(Error::invalid_token(TokenError::Revoked));
         }
-        self.expiring.used(&token.claims, now);
+        self.expiring.record_use(&token.claims, now);
         Ok(token)
     }
 
@@ -248,7 +248,7 @@ impl AccessControl {
     ) -> Result<Arc<Token>, Error> {
         self.rates.check_new_token(address)?;
         let rejected = |why: TokenError| {
-            self.rates.note_wrong_token(address);
+            self.rates.record_wrong_token(address);
             Error::invalid_token(why)
         };
         let token = token::verify(text, keys).map_err(rejected)?;
@@ -265,7 +265,7 @@ impl AccessControl {
         token.check_times(now, auth.token_lifetime_max, sync.clock_drift_max)
     }
 
-    fn remember(&self, text: &str, token: &Arc<Token>) {
+    fn cache_token(&self, text: &str, token: &Arc<Token>) {
         let mut verified = self.verified.write();
         if verified.len() >= VERIFIED_MAX {
             verified.clear();

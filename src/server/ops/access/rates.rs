@@ -28,15 +28,15 @@ const TOO_MANY_REQUESTS: &str =
 const TOO_MANY_WRONG_TOKENS: &str = "too many invalid tokens from your address; try again later. \
                                      Tokens that this node has already verified still work";
 
-fn limited(detail: &'static str, wait: Duration) -> Error {
+fn rate_limited_error(detail: &'static str, wait: Duration) -> Error {
     Error::new(Code::RateLimited, detail).with(Extra::RetryIn(wait))
 }
 
 pub(super) struct ClientRates {
     /// Hash key that prevents clients from choosing their slots.
     secret: [u8; 32],
-    requests: Option<Meter>,
-    wrong_tokens: Meter,
+    requests: Option<RateLimiter>,
+    wrong_tokens: RateLimiter,
     clock: Clock,
 }
 
@@ -46,9 +46,9 @@ impl ClientRates {
             secret: clock.random(),
             requests: match limits.requests_per_second {
                 0 => None,
-                most => Some(Meter::new(most, clock)),
+                most => Some(RateLimiter::new(most, clock)),
             },
-            wrong_tokens: Meter::new(WRONG_TOKENS_MAX, clock),
+            wrong_tokens: RateLimiter::new(WRONG_TOKENS_MAX, clock),
             clock: clock.clone(),
         }
     }
@@ -62,34 +62,34 @@ impl ClientRates {
     ) -> Result<(), Error> {
         let Some(requests) = &self.requests else { return Ok(()) };
         let client = match (token, address) {
-            (Some(token), _) => self.client(&format!("token {}", token.claims.jti)),
-            (None, Some(address)) => self.client(&address.to_string()),
+            (Some(token), _) => self.client_hash(&format!("token {}", token.claims.jti)),
+            (None, Some(address)) => self.client_hash(&address.to_string()),
             (None, None) => return Ok(()),
         };
-        requests.take(client, 1).map_err(|wait| limited(TOO_MANY_REQUESTS, wait))
+        requests.try_acquire(client, 1).map_err(|wait| rate_limited_error(TOO_MANY_REQUESTS, wait))
     }
 
     /// Fails with `rate_limited` if signature checks for this address are being throttled.
     pub(super) fn check_new_token(&self, address: Option<IpAddr>) -> Result<(), Error> {
         let Some(address) = address else { return Ok(()) };
-        let taken = self.wrong_tokens.take(self.client(&address.to_string()), 0);
+        let taken = self.wrong_tokens.try_acquire(self.client_hash(&address.to_string()), 0);
         let [chance] = self.clock.random();
         match taken {
             Err(wait) if !chance.is_multiple_of(CHECKED_ONE_OF) => {
-                Err(limited(TOO_MANY_WRONG_TOKENS, wait))
+                Err(rate_limited_error(TOO_MANY_WRONG_TOKENS, wait))
             }
             _ => Ok(()),
         }
     }
 
-    pub(super) fn note_wrong_token(&self, address: Option<IpAddr>) {
+    pub(super) fn record_wrong_token(&self, address: Option<IpAddr>) {
         if let Some(address) = address {
-            // `take` accrues no debt once over the limit, so a flood is forgotten after a second.
-            let _ = self.wrong_tokens.take(self.client(&address.to_string()), 1);
+            // No debt accrues once over the limit, so a flood is forgotten after a second.
+            let _ = self.wrong_tokens.try_acquire(self.client_hash(&address.to_string()), 1);
         }
     }
 
-    fn client(&self, name: &str) -> u64 {
+    fn client_hash(&self, name: &str) -> u64 {
         let hash = blake3::keyed_hash(&self.secret, name.as_bytes());
         hash.as_bytes().iter().take(8).fold(0, |number, byte| (number << 8) | u64::from(*byte))
     }
@@ -105,7 +105,7 @@ const SECOND: u64 = 1_000_000_000;
 /// Each client may use one second's allowance in a burst. The table has a fixed size, and a slot
 /// can be reused as soon as its allowance has refilled. Clients that find no free slot are not
 /// limited, so a flood from many addresses cannot lock anyone out.
-struct Meter {
+struct RateLimiter {
     per_second: u64,
     clock: Clock,
     began: Instant,
@@ -119,7 +119,7 @@ struct RateSlot {
     refilled_at: AtomicU64,
 }
 
-impl Meter {
+impl RateLimiter {
     fn new(per_second: usize, clock: &Clock) -> Self {
         assert!(per_second > 0, "the rate must be positive");
         let slots = std::iter::repeat_with(RateSlot::default).take(SLOTS).collect();
@@ -128,7 +128,7 @@ impl Meter {
 
     /// Deducts `units` if the client has at least one left. Otherwise
     /// returns how long the client must wait.
-    fn take(&self, client: u64, units: usize) -> Result<(), Duration> {
+    fn try_acquire(&self, client: u64, units: usize) -> Result<(), Duration> {
         let now = self.now();
         let one = self.cost(1);
         let cost = self.cost(units);
@@ -175,18 +175,19 @@ mod tests {
     use super::*;
     use kvs_runtime::clock::Fixed;
 
-    fn meter(per_second: usize) -> (Meter, Arc<Fixed>) {
+    fn meter(per_second: usize) -> (RateLimiter, Arc<Fixed>) {
         let source = Fixed::still(0, 1);
-        (Meter::new(per_second, &Clock::from_source(source.clone())), source)
+        (RateLimiter::new(per_second, &Clock::from_source(source.clone())), source)
     }
 
     #[test]
     fn a_client_gets_what_the_limit_says_and_no_more() {
         for per_second in [1, 3, 10, 700] {
             let (meter, time) = meter(per_second);
-            let count = |tries: usize| (0..tries).filter(|_| meter.take(7, 1).is_ok()).count();
+            let count =
+                |tries: usize| (0..tries).filter(|_| meter.try_acquire(7, 1).is_ok()).count();
             assert_eq!(count(per_second + 50), per_second, "at once");
-            let wait = meter.take(7, 1).unwrap_err();
+            let wait = meter.try_acquire(7, 1).unwrap_err();
             time.pass(wait.saturating_sub(Duration::from_micros(2)));
             assert_eq!(count(1), 0, "before the wait is over");
             time.pass(Duration::from_micros(3));
@@ -206,7 +207,7 @@ mod tests {
     fn requests_at_once_share_one_limit() {
         let (meter, _time) = meter(1000);
         let passed: usize = std::thread::scope(|scope| {
-            let one = || (0..1000).filter(|_| meter.take(7, 1).is_ok()).count();
+            let one = || (0..1000).filter(|_| meter.try_acquire(7, 1).is_ok()).count();
             let all: Vec<_> = (0..4).map(|_| scope.spawn(one)).collect();
             all.into_iter().map(|thread| thread.join().unwrap()).sum()
         });
@@ -216,11 +217,12 @@ mod tests {
     #[test]
     fn a_flood_of_clients_shuts_nobody_out_and_leaves_no_trace() {
         let (meter, time) = meter(1);
-        let flood = || (1..10 * SLOTS as u64).filter(|client| meter.take(*client, 1).is_err());
+        let flood =
+            || (1..10 * SLOTS as u64).filter(|client| meter.try_acquire(*client, 1).is_err());
         assert_eq!(flood().count(), 0, "first requests always pass");
         assert!(flood().count() >= SLOTS / 2, "those that have a slot are limited");
-        assert!(meter.take(u64::MAX, 1).is_ok(), "a client without a slot passes");
+        assert!(meter.try_acquire(u64::MAX, 1).is_ok(), "a client without a slot passes");
         time.pass(Duration::from_secs(2));
-        assert!(meter.take(u64::MAX, 1).is_ok() && meter.take(u64::MAX, 1).is_err());
+        assert!(meter.try_acquire(u64::MAX, 1).is_ok() && meter.try_acquire(u64::MAX, 1).is_err());
     }
 }

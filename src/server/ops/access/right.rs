@@ -30,23 +30,25 @@ impl Right {
     pub(crate) const WRITE: Self = Self(0b110);
     pub(super) const ALL: Self = Self(0b111);
 
-    fn least(self, other: Self) -> Self {
+    fn intersection(self, other: Self) -> Self {
         Self(self.0 & other.0)
     }
 
-    fn plus(self, other: Self) -> Self {
+    fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
     fn includes(self, other: Self) -> bool {
-        self.least(other) == other
+        self.intersection(other) == other
     }
 }
 
 impl Caller {
     /// The least of what the reserved prefixes, the token and the site's scope allow.
     fn right(&self, key: &Key) -> Right {
-        self.right_by_prefix(key).least(self.right_by_token(key)).least(self.right_by_site(key))
+        self.right_by_prefix(key)
+            .intersection(self.right_by_token(key))
+            .intersection(self.right_by_site(key))
     }
 
     fn right_by_prefix(&self, key: &Key) -> Right {
@@ -73,7 +75,7 @@ impl Caller {
             TokenScope::Write(own) if own.names_or_covers(key) => Right::WRITE,
             _ => Right::NONE,
         });
-        open.chain(granted).fold(Right::NONE, Right::plus)
+        open.chain(granted).fold(Right::NONE, Right::union)
     }
 
     fn right_by_site(&self, key: &Key) -> Right {
@@ -89,12 +91,12 @@ impl Caller {
 
     /// Fails unless the caller has the `needed` right to `key`.
     pub(crate) fn check(&self, key: &Key, needed: Right) -> Result<(), Error> {
-        if self.right(key).includes(needed) { Ok(()) } else { Err(self.refusal(key, needed)) }
+        if self.right(key).includes(needed) { Ok(()) } else { Err(self.denial_error(key, needed)) }
     }
 
     /// Says which of the three limits is in the way.
     #[cold]
-    fn refusal(&self, key: &Key, needed: Right) -> Error {
+    fn denial_error(&self, key: &Key, needed: Right) -> Error {
         if !self.right_by_prefix(key).includes(needed) {
             return if key.is_internal() { INTERNAL } else { CONSUL };
         }
@@ -108,7 +110,7 @@ impl Caller {
             Right::SWAP => "cas",
             _ => "write",
         };
-        let mut error = self.lacks(format!("{kind}:{}", escaped(key.as_str())));
+        let mut error = self.missing_scope_error(format!("{kind}:{}", escaped(key.as_str())));
         if needed == Right::WRITE && granted.includes(Right::SWAP) {
             error.detail += ", so each write must expect a specific version or an absent key \
                              (`If-Match`, `If-None-Match: *`, a `compare`; `--if-uuid`, \
@@ -176,13 +178,13 @@ fn right_to_write(is_swap: bool) -> Right {
 }
 
 /// Refuses a prefix that is internal. The store leaves such keys out of wider ranges.
-pub(super) fn check_external(prefix: &str) -> Result<(), Error> {
+pub(super) fn check_not_internal(prefix: &str) -> Result<(), Error> {
     if Key::names_internal(prefix.as_bytes()) { Err(INTERNAL) } else { Ok(()) }
 }
 
 /// Refuses a prefix that has only reserved keys. A delete of a wider one leaves those out.
 pub(super) fn check_unreserved(prefix: &str) -> Result<(), Error> {
-    check_external(prefix)?;
+    check_not_internal(prefix)?;
     if prefix.starts_with(RESERVED) { Err(CONSUL) } else { Ok(()) }
 }
 

@@ -144,8 +144,8 @@ impl Claims {
         };
         Ok(Self {
             sub: text("sub")?,
-            iat: seconds(claims, "iat")?,
-            exp: seconds(claims, "exp")?,
+            iat: time_claim(claims, "iat")?,
+            exp: time_claim(claims, "exp")?,
             jti: text("jti")?,
             scope: text("scope")?,
         })
@@ -180,7 +180,7 @@ pub(crate) fn verify(text: &str, keys: &PublicKeys) -> Result<Token, TokenError>
     if has("aud") {
         return Err(TokenError::Audience);
     }
-    let not_before = if has("nbf") { seconds(&payload, "nbf")? } else { 0 };
+    let not_before = if has("nbf") { time_claim(&payload, "nbf")? } else { 0 };
     let claims = Claims::parse(&payload)?;
     TokenId::try_from(claims.jti.clone()).map_err(|_| TokenError::Unnamed)?;
     Ok(Token::new(claims, key, not_before))
@@ -211,7 +211,7 @@ fn key_id(header: &Value) -> Option<String> {
 }
 
 /// Reads a time claim, dropping the fraction that RFC 7519 allows.
-fn seconds(claims: &Value, name: &'static str) -> Result<u64, TokenError> {
+fn time_claim(claims: &Value, name: &'static str) -> Result<u64, TokenError> {
     let number = claims.get(name).and_then(Value::as_f64);
     let time = number.and_then(|number| Duration::try_from_secs_f64(number).ok());
     time.map(|time| time.as_secs()).ok_or(TokenError::Claim(name, "a number of seconds since 1970"))

@@ -61,14 +61,14 @@ impl Admin {
 
     /// Waits in `queue`, and then runs `work` to its end if the caller's token is still valid.
     /// Otherwise a thief could queue up work that begins long after his token has been revoked.
-    async fn in_turn<T: 'static>(
+    async fn run_exclusive<T: 'static>(
         &self,
         queue: &Arc<Mutex<()>>,
         work: impl Future<Output = Result<T, Error>> + Send + 'static,
     ) -> Result<T, Error> {
-        let turn = Arc::clone(queue).lock_owned().await;
+        let guard = Arc::clone(queue).lock_owned().await;
         self.ops.recheck(&self.caller)?;
-        run_to_completion(&self.ops.detached, work.inspect(|_| drop(turn))).await
+        run_to_completion(&self.ops.detached, work.inspect(|_| drop(guard))).await
     }
 
     /// Runs a session with every alive peer, or with this site's hub.
@@ -93,7 +93,7 @@ impl Admin {
         if !self.ops.config().clustering_enabled {
             return Ok(Vec::new());
         }
-        ask(&self.ops.node.sync, |reply| reply).await
+        send_and_await(&self.ops.node.sync, |reply| reply).await
     }
 
     pub(crate) async fn set_mode(&self, mode: NodeMode) -> Result<(), Error> {
@@ -114,8 +114,9 @@ impl Admin {
             self.check_no_site_is_stranded().await?;
         }
         let requests = self.ops.node.leave.clone();
-        let leave = async move { ask(&requests, |reply| LeaveRequest { force, reply }).await };
-        if let Err(why) = self.in_turn(&self.ops.admin_queues.leaving, leave).await?? {
+        let leave =
+            async move { send_and_await(&requests, |reply| LeaveRequest { force, reply }).await };
+        if let Err(why) = self.run_exclusive(&self.ops.admin_queues.leaving, leave).await?? {
             let detail =
                 format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
             return Err(Error::new(Code::NotReplicated, detail));
@@ -169,7 +170,7 @@ impl Admin {
         self.ops.node.check_readiness(ReadyFor::FullCopy)?;
         let (ops, dir, name) = (self.ops.clone(), dir.to_owned(), path.clone());
         let began = self.ops.clock().instant();
-        let made = self.in_turn(&self.ops.admin_queues.backups, async move {
+        let made = self.run_exclusive(&self.ops.admin_queues.backups, async move {
             let made = ops.stop.run_until_cancelled(Backups::new(&ops).make(&dir, &name, false));
             made.await.ok_or(Error::SHUTTING_DOWN)?.map_err(backup_error)
         });
@@ -218,7 +219,7 @@ impl Admin {
 }
 
 /// Sends a message to another part of the node and waits for the reply.
-async fn ask<M, R>(
+async fn send_and_await<M, R>(
     to: &mpsc::Sender<M>,
     message: impl FnOnce(oneshot::Sender<R>) -> M,
 ) -> Result<R, Error> {

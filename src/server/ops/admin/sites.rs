@@ -78,7 +78,7 @@ impl Admin {
         let set = SetSite { hub: self.serving_hub()?.clone(), name: name.to_owned(), change };
         let Self { ops, caller } = self.clone();
         let commit = async move { ops.commit(&caller, set, WriteOptions::default()).await };
-        let done = self.in_turn(&self.ops.admin_queues.sites, commit).await?;
+        let done = self.run_exclusive(&self.ops.admin_queues.sites, commit).await?;
         done.map_err(|error| explain(error, name))
     }
 

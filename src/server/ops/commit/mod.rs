@@ -3,14 +3,14 @@
 //! [`Ops::commit`] takes a write as data, and checks the caller's right to it, whatever was checked
 //! before. The rest of `ops` only has the handles in `readers`, which cannot write keys.
 //!
-//! `strong` has the writes that wait for the quorum, `txn` the transactions, and `turns` the swaps
-//! that queue.
+//! `strong` has the writes that wait for the quorum, `txn` the transactions, and `swap_queues` the
+//! swaps that queue.
 
 mod readers;
 mod strong;
+mod swap_queues;
 #[cfg(test)]
 mod tests;
-mod turns;
 mod txn;
 
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use tokio::sync::OwnedMutexGuard;
 use uuid::Uuid;
 
 pub use readers::{QuorumReader, StoreReader};
-pub(super) use turns::Turns;
+pub(super) use swap_queues::SwapQueues;
 pub(super) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};
 
 use super::detached::run_to_completion;
@@ -91,7 +91,7 @@ impl Ops {
             tokio::select! {
                 biased;
                 done = &mut work => done,
-                why = Box::pin(self.interrupted(caller)) => {
+                why = Box::pin(self.await_interruption(caller)) => {
                     interruption = Some(why);
                     stop.cancel();
                     work.await
@@ -132,7 +132,7 @@ fn check_not_head(key: &Key, change: &Change) -> Result<(), Error> {
 /// A write of one key that this node decides.
 pub(super) struct LocalWrite {
     pub(super) write: Write,
-    /// Whether to take turns with other clients that swap the key.
+    /// Whether to queue behind other clients that swap the key.
     pub(super) queue: bool,
 }
 
@@ -144,11 +144,11 @@ impl Commit<Result<Receipt, WriteError>> for LocalWrite {
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = Result<Receipt, WriteError>> + use<> {
         let Context { ops, store, wait, .. } = on;
-        let turns = (self.queue && wait.is_none()).then(|| Arc::clone(ops));
+        let swap_queues = (self.queue && wait.is_none()).then(|| Arc::clone(ops));
         let write = self.write;
         async move {
-            match turns {
-                Some(ops) => Box::pin(ops.turns.write(&store, write)).await,
+            match swap_queues {
+                Some(ops) => Box::pin(ops.swap_queues.write(&store, write)).await,
                 None => store.write_within(write, wait).await,
             }
         }
@@ -206,7 +206,7 @@ pub(super) struct DeleteAtomically {
     pub(super) tags: Tags,
     pub(super) keys_max: usize,
     /// Held until the writer is done, even if the client leaves.
-    pub(super) turn: OwnedMutexGuard<()>,
+    pub(super) guard: OwnedMutexGuard<()>,
 }
 
 impl Commit<Result<u64, WriteError>> for DeleteAtomically {
@@ -217,7 +217,7 @@ impl Commit<Result<u64, WriteError>> for DeleteAtomically {
     fn apply(self, on: Context<'_>) -> impl Future<Output = Result<u64, WriteError>> + use<> {
         let store = on.store;
         async move {
-            let _turn = self.turn;
+            let _guard = self.guard;
             store.delete_range(self.prefix, self.tags, self.keys_max).await
         }
     }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ops::strong::until_next_look;
-use crate::ops::waiting::{Look, Wake, long_poll};
+use crate::ops::strong::poll_interval;
+use crate::ops::waiting::{Poll, Wake, long_poll};
 use crate::ops::{Consistency, Ops};
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::condition::Current;
@@ -29,10 +29,12 @@ pub(super) async fn write(
         let waiting =
             WaitingWrite { ops, write: &write, author: author.as_ref(), wait: &wait, conditions };
         let mut has_failed = false;
-        let look = || waiting.look(std::mem::replace(&mut has_failed, true));
+        let poll = || waiting.evaluate(std::mem::replace(&mut has_failed, true));
         let scope = Scope::Key(write.key.clone());
         let limits = (wait.until, ops.route_wait(Some(Consistency::Quorum)));
-        if let Some(receipt) = long_poll(ops, scope, limits, stopped(&wait), look).await? {
+        if let Some(receipt) =
+            long_poll(ops, scope, limits, await_cancellation(&wait), poll).await?
+        {
             return Ok(receipt);
         }
         check_stop(&wait)?;
@@ -50,28 +52,28 @@ struct WaitingWrite<'a> {
 }
 
 impl WaitingWrite<'_> {
-    async fn look(&self, has_failed: bool) -> Result<Look<Option<Receipt>>, QuorumError> {
+    async fn evaluate(&self, has_failed: bool) -> Result<Poll<Option<Receipt>>, QuorumError> {
         let ops = self.ops;
         // The first attempt must not depend on a read. If it is a retry of a write that has
         // succeeded, its conditions no longer hold, but the quorum has its receipt.
         if has_failed {
             let found = ops.node.quorum.read(&self.write.key).await?;
-            let pause = until_next_look(ops, found.as_ref().map(|entry| &entry.header));
+            let pause = poll_interval(ops, found.as_ref().map(|entry| &entry.header));
             let conditions = Arc::clone(&self.conditions);
             // Even on a small value, a patch can take seconds.
             if !ops.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
-                return Ok(Look::NotYet(None, Wake::after(pause)));
+                return Ok(Poll::Pending(None, Wake::after(pause)));
             }
             check_stop(self.wait)?;
         }
         match ops.node.quorum.0.try_write(self.write.clone(), true, self.author.cloned()).await {
             Err(QuorumError::Rejected(WriteError::NotYet(current))) => {
                 if is_past(&self.conditions, current.as_deref()) {
-                    return Ok(Look::Done(None));
+                    return Ok(Poll::Ready(None));
                 }
-                Ok(Look::NotYet(None, Wake::after(until_next_look(ops, current.as_deref()))))
+                Ok(Poll::Pending(None, Wake::after(poll_interval(ops, current.as_deref()))))
             }
-            result => Ok(Look::Done(Some(result?))),
+            result => Ok(Poll::Ready(Some(result?))),
         }
     }
 }
@@ -89,16 +91,16 @@ pub(super) async fn txn(
     if let Some(wait) = wait
         && let Some(group) = group
     {
-        let look = || async {
+        let poll = || async {
             match quorum.txn(txn.clone(), true, author.clone()).await {
                 Err(QuorumError::Rejected(WriteError::NotYet(_))) => {}
-                result => return Ok(Look::Done(Some(result?))),
+                result => return Ok(Poll::Ready(Some(result?))),
             }
-            Ok(Look::NotYet(None, Wake::after(TXN_AGAIN_EVERY)))
+            Ok(Poll::Pending(None, Wake::after(TXN_AGAIN_EVERY)))
         };
         let scope = Scope::Below(group);
         let limits = (wait.until, ops.route_wait(Some(Consistency::Quorum)));
-        if let Some(done) = long_poll(ops, scope, limits, stopped(&wait), look).await? {
+        if let Some(done) = long_poll(ops, scope, limits, await_cancellation(&wait), poll).await? {
             return Ok(done);
         }
         check_stop(&wait)?;
@@ -111,7 +113,7 @@ fn check_stop(wait: &Wait) -> Result<(), WriteError> {
     if wait.stop.is_cancelled() { Err(WriteError::ShuttingDown) } else { Ok(()) }
 }
 
-async fn stopped(wait: &Wait) -> QuorumError {
+async fn await_cancellation(wait: &Wait) -> QuorumError {
     wait.stop.cancelled().await;
     WriteError::ShuttingDown.into()
 }

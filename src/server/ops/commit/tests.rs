@@ -26,8 +26,8 @@ async fn passing(caller: &Caller) -> Vec<&'static str> {
     let txn_swap = Txn { success: delete(), ..empty.clone() };
     let txn_blind = Txn { compare: Vec::new(), ..txn_swap.clone() };
     let prefix = Prefix::parse("app").unwrap();
-    let turn = Arc::clone(&ops.atomic_delete).lock_owned().await;
-    let atomic = DeleteAtomically { prefix: prefix.clone(), tags: Tags::Any, keys_max: 9, turn };
+    let guard = Arc::clone(&ops.atomic_delete).lock_owned().await;
+    let atomic = DeleteAtomically { prefix: prefix.clone(), tags: Tags::Any, keys_max: 9, guard };
     let (uuid, places) = (Uuid::nil(), Vec::new());
     let site = SetSite { hub: ops.node.hub.clone().unwrap(), name: "a".to_owned(), change: None };
     let local = |write| LocalWrite { write, queue: false };

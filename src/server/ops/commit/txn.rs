@@ -58,7 +58,7 @@ impl Commit<Answer> for AnsweredTxn {
                 Some(wait) => (runner.run_waiting(&txn, wait).await?, None),
                 None => runner.run_reserved(&txn).await?,
             };
-            if !branch(&txn, &done).iter().any(|it| matches!(it, Operation::Write(..))) {
+            if !executed_branch(&txn, &done).iter().any(|it| matches!(it, Operation::Write(..))) {
                 // There is no outcome to report, only what it has read.
                 runner.ops.recheck(&runner.caller)?;
             }
@@ -134,7 +134,7 @@ impl Runner {
 }
 
 /// The operations that have run.
-fn branch<'a>(txn: &'a Txn, done: &TxnDone) -> &'a [Operation] {
+fn executed_branch<'a>(txn: &'a Txn, done: &TxnDone) -> &'a [Operation] {
     if done.failed.is_empty() { &txn.success } else { &txn.failure }
 }
 
@@ -144,7 +144,7 @@ async fn outcome(
     done: TxnDone,
     permit: Option<ResponsePermit>,
 ) -> Reserved<CommittedTxn> {
-    let operations = branch(txn, &done);
+    let operations = executed_branch(txn, &done);
     let mut results = Vec::new();
     let mut text_bytes = WRITTEN_BYTES_MAX;
     for (operation, result) in operations.iter().zip(done.results) {
@@ -159,7 +159,7 @@ async fn outcome(
     // The transaction is durable, so it must not fail now.
     let keys: Vec<_> = writes.map(Operation::key).cloned().collect();
     let seen = store.read(move |store| Seen::of_records(store, &keys)).await;
-    let seen = seen.unwrap_or_else(|_| Seen::so_far(store));
+    let seen = seen.unwrap_or_else(|_| Seen::all_own_writes(store));
     Reserved::new(CommittedTxn { failed: done.failed, results, seen }, text_bytes, permit)
 }
 

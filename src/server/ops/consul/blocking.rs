@@ -15,7 +15,7 @@ use crate::ops::access::Caller;
 use crate::ops::error::Error;
 use crate::ops::gather::short_hash;
 use crate::ops::memory::Reserved;
-use crate::ops::waiting::{Look, Wake, long_poll};
+use crate::ops::waiting::{Poll, Wake, long_poll};
 use crate::ops::{Consistency, Ops};
 use kvs_core::model::Key;
 use kvs_store::feed::Scope;
@@ -70,7 +70,7 @@ impl ReadOptions {
 
 /// Repeats `read` while its index is the client's. It wakes when something in `scope` changes,
 /// or a key that an item depends on. Queries with the same `view` must read the same items.
-pub(super) async fn hold<T: QueryItem, F: Future<Output = Result<Indexed<T>, Error>>>(
+pub(super) async fn blocking_query<T: QueryItem, F: Future<Output = Result<Indexed<T>, Error>>>(
     ops: &Ops,
     caller: &Caller,
     scope: Scope,
@@ -88,7 +88,7 @@ pub(super) async fn hold<T: QueryItem, F: Future<Output = Result<Indexed<T>, Err
     let has_timestamp = !matches!(scope, Scope::Key(_)) && TIMESTAMPS.contains(&options.index);
     let wait = if has_timestamp { options.wait.min(TIMESTAMP_WAIT_MAX) } else { options.wait };
     let known = OnceLock::new();
-    let look = || async {
+    let poll = || async {
         let began = ops.clock().instant();
         let current = read().await?;
         let items = &current.found.value;
@@ -97,7 +97,7 @@ pub(super) async fn hold<T: QueryItem, F: Future<Output = Result<Indexed<T>, Err
             if has_timestamp && !has_changed { current.index } else { options.index }
         });
         if current.index != *known {
-            return Ok(Look::Done(Some(current)));
+            return Ok(Poll::Ready(Some(current)));
         }
         let keys = items.iter().filter_map(QueryItem::depends_on).take(WATCHED_MAX).collect();
         // A waiting request must not keep the memory of a response.
@@ -106,16 +106,17 @@ pub(super) async fn hold<T: QueryItem, F: Future<Output = Result<Indexed<T>, Err
         if consistency == Consistency::Quorum {
             // Identical queries share their quorum reads. The shift drops the client's counter.
             let query = short_hash(&[view().as_bytes(), &(known << 32).to_le_bytes()]);
-            wake.when = Some(Box::pin(ops.rechecks.confirm(query, ops.clock().instant()).due()));
+            wake.when =
+                Some(Box::pin(ops.rechecks.confirm(query, ops.clock().instant()).wait_until_due()));
         }
         // Sleep as long as the read took, or irrelevant changes could keep the node reading all the time.
         tokio::time::sleep(ops.clock().instant() - began).await;
-        Ok(Look::NotYet(None, wake))
+        Ok(Poll::Pending(None, wake))
     };
     let until = ops.clock().instant() + wait;
-    // `Ops::promptly` says why it is only half.
+    // `Ops::with_short_timeout` says why it is only half.
     let route_wait = ops.route_wait(Some(consistency)).map(|wait| wait / 2);
-    match long_poll(ops, scope, (until, route_wait), ops.hold_wait_slot(caller), look).await? {
+    match long_poll(ops, scope, (until, route_wait), ops.hold_wait_slot(caller), poll).await? {
         Some(changed) => Ok(changed),
         None => read().await,
     }

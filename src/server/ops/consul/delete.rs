@@ -2,7 +2,7 @@
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
-use super::{Consul, is_reserved, keys_at_once};
+use super::{Consul, is_reserved, key_concurrency};
 use crate::ops::access::Caller;
 use crate::ops::error::Error;
 use crate::ops::gather::strong_pages;
@@ -29,12 +29,12 @@ impl Consul<'_> {
     }
 
     async fn delete_strong(self, caller: &Caller, scope: &Scope) -> Result<(), Error> {
-        let pages = self.ops.promptly(strong_pages(self.ops, scope, None)).await?;
+        let pages = self.ops.with_short_timeout(strong_pages(self.ops, scope, None)).await?;
         let entries =
             pages.map_ok(|page| stream::iter(page.values).map(Ok::<_, Error>)).try_flatten();
         entries
             .boxed()
-            .try_for_each_concurrent(keys_at_once(caller), |(key, _)| {
+            .try_for_each_concurrent(key_concurrency(caller), |(key, _)| {
                 self.delete_if_there(caller, key)
             })
             .await
@@ -42,7 +42,7 @@ impl Consul<'_> {
 
     async fn delete_if_there(self, caller: &Caller, key: Key) -> Result<(), Error> {
         // A key whose holder has ended must get its lock delay, even if it is deleted.
-        if is_reserved(&key) || self.locks().freed(caller, &key).await?.is_none() {
+        if is_reserved(&key) || self.locks().read_and_free(caller, &key).await?.is_none() {
             return Ok(());
         }
         let write = Write { key, change: Change::Delete, conditions: Vec::new(), uuid: None };

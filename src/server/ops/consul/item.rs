@@ -114,7 +114,7 @@ impl Item {
     }
 
     /// Returns the next version, which keeps the lock.
-    pub(super) fn next(&self, value: Bytes, flags: u64) -> Self {
+    pub(super) fn next_version(&self, value: Bytes, flags: u64) -> Self {
         let mut next = Self { value, flags, stored: None, ..self.clone() };
         if self.stored.is_some() && self.key.is_strong() {
             next.created = Some(self.create_index());
@@ -152,7 +152,7 @@ impl Item {
 }
 
 /// Requires a key to be as it was read.
-pub(super) fn unchanged(item: Option<&Item>) -> Condition {
+pub(super) fn expect_unchanged(item: Option<&Item>) -> Condition {
     let uuid = item.and_then(|item| item.stored).map(|stored| stored.uuid);
     Condition::Expect(uuid.map_or(Expected::Absent, Expected::Uuid))
 }

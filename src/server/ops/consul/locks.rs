@@ -13,11 +13,11 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use uuid::Uuid;
 
-use super::item::{Item, unchanged};
+use super::item::{Item, expect_unchanged};
 use super::sessions::{ConsulSessionInfo, ConsulSessions};
 use super::swap::SwapOutcome::{Again, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
-use super::{KEYS_AT_ONCE, keys_at_once};
+use super::{KEYS_AT_ONCE, key_concurrency};
 use crate::ops::{Caller, Consistency, Error, Ops};
 use kvs_core::model::Key;
 use kvs_store::{Change, Lifetime};
@@ -40,7 +40,7 @@ impl<'a> Locks<'a> {
     }
 
     /// Returns the keys among `items` whose holder has ended, or may no longer write them.
-    pub(super) async fn orphans(
+    pub(super) async fn orphaned_keys(
         self,
         items: &[Item],
         consistency: Consistency,
@@ -63,14 +63,18 @@ impl<'a> Locks<'a> {
     pub(super) async fn free_all(self, caller: &Caller, keys: Vec<Key>) -> Result<(), Error> {
         stream::iter(keys)
             .map(Ok)
-            .try_for_each_concurrent(keys_at_once(caller), |key| async move {
-                self.freed(caller, &key).await.map(drop)
+            .try_for_each_concurrent(key_concurrency(caller), |key| async move {
+                self.read_and_free(caller, &key).await.map(drop)
             })
             .await
     }
 
     /// Reads a strong key from the majority, and frees it first if it is an orphan.
-    pub(super) async fn freed(self, caller: &Caller, key: &Key) -> Result<Option<Item>, Error> {
+    pub(super) async fn read_and_free(
+        self,
+        caller: &Caller,
+        key: &Key,
+    ) -> Result<Option<Item>, Error> {
         until_swapped(self.ops, || async move {
             let Some(entry) = read_strong(self.ops, key).await? else { return Ok(Done(None)) };
             let item = Item::of(key.clone(), entry);
@@ -83,15 +87,23 @@ impl<'a> Locks<'a> {
                     return Ok(Done(Some(item)));
                 }
                 // The note comes first, so that nobody sees the key free without its delay.
-                self.note_delay(caller, &item, &session).await?;
+                self.start_lock_delay(caller, &item, &session).await?;
             }
             let change = if item.is_ephemeral && may_write {
                 Change::Delete
             } else {
-                item.next(item.value.clone(), item.flags).released().to_change(Lifetime::Keep)
+                item.next_version(item.value.clone(), item.flags)
+                    .released()
+                    .to_change(Lifetime::Keep)
             };
-            swap_as_node(self.ops, caller, key.clone(), change, Some(unchanged(Some(&item))))
-                .await?;
+            swap_as_node(
+                self.ops,
+                caller,
+                key.clone(),
+                change,
+                Some(expect_unchanged(Some(&item))),
+            )
+            .await?;
             // Whoever has changed the key, it has to be read again.
             Ok(Again)
         })
@@ -100,7 +112,7 @@ impl<'a> Locks<'a> {
 
     /// Notes that `item` has lost its `holder`. A slow reader must not replace the note of a later
     /// holder, so the note is swapped, and only while the key is known to be unchanged.
-    async fn note_delay(
+    async fn start_lock_delay(
         self,
         caller: &Caller,
         item: &Item,
@@ -119,7 +131,7 @@ impl<'a> Locks<'a> {
                 return Ok(Done(()));
             }
             let change = put_json(&holder.id, Lifetime::For(kept));
-            let condition = Some(unchanged(note.as_ref()));
+            let condition = Some(expect_unchanged(note.as_ref()));
             swap_as_node(self.ops, caller, key.clone(), change, condition).await
         })
         .await
@@ -127,7 +139,7 @@ impl<'a> Locks<'a> {
 
     /// Whether the session that last lost `key` is still in its lock delay.
     pub(super) async fn is_delayed(self, key: &Key) -> Result<bool, Error> {
-        match self.last_loser(key).await? {
+        match self.last_holder(key).await? {
             Some(id) => Ok(self.sessions.read(id, Consistency::Quorum).await?.is_some()),
             None => Ok(false),
         }
@@ -137,10 +149,10 @@ impl<'a> Locks<'a> {
     ///
     /// A swap that expects an absent key also succeeds if another holder has come and gone since the
     /// read. The swap may be part of a transaction and cannot be undone, so its response is held.
-    pub(super) async fn outwait_delay(self, key: &Key) -> Result<(), Error> {
-        let Some(id) = self.last_loser(key).await? else { return Ok(()) };
+    pub(super) async fn await_lock_delay(self, key: &Key) -> Result<(), Error> {
+        let Some(id) = self.last_holder(key).await? else { return Ok(()) };
         while let Some(loser) = self.sessions.read(id, Consistency::Quorum).await? {
-            if loser.is_live() && self.last_loser(key).await? != Some(id) {
+            if loser.is_live() && self.last_holder(key).await? != Some(id) {
                 break;
             }
             tokio::time::sleep(DELAY_POLL).await;
@@ -148,7 +160,7 @@ impl<'a> Locks<'a> {
         Ok(())
     }
 
-    async fn last_loser(self, key: &Key) -> Result<Option<Uuid>, Error> {
+    async fn last_holder(self, key: &Key) -> Result<Option<Uuid>, Error> {
         let note = read_strong(self.ops, &delay_key(key)).await?.and_then(|entry| entry.body);
         Ok(note.and_then(|note| serde_json::from_slice(&note).ok()))
     }

@@ -43,7 +43,7 @@ pub(super) const RESERVED: &str = "strong/.consul/";
 const KEYS_AT_ONCE: usize = 64;
 
 /// A site's requests must not fill the quorum's queue.
-fn keys_at_once(caller: &Caller) -> usize {
+fn key_concurrency(caller: &Caller) -> usize {
     if caller.site().is_some() { 1 } else { KEYS_AT_ONCE }
 }
 
@@ -75,13 +75,13 @@ impl<'a> Consul<'a> {
     }
 
     /// Ends the sessions that are not renewed, and frees their keys. Runs until it is dropped.
-    pub async fn tend_sessions(self) -> Infallible {
+    pub async fn run_session_expiry(self) -> Infallible {
         if self.ops.is_site() {
             return std::future::pending().await;
         }
         tokio::select! {
             biased;
-            never = timers::time_sessions(self.ops) => never,
+            never = timers::run_session_timers(self.ops) => never,
             never = timers::run_sweeper(self.ops) => never,
         }
     }

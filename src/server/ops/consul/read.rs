@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::blocking::{Indexed, QueryItem, ReadOptions, hold};
+use super::blocking::{Indexed, QueryItem, ReadOptions, blocking_query};
 use super::item::{Item, name_of};
 use super::sessions::session_key;
 use super::{Consul, is_reserved};
 use crate::ops::access::{Caller, Right};
 use crate::ops::error::Error;
-use crate::ops::gather::{Gathered, Naming, RangeReader};
+use crate::ops::gather::{KeyNamer, NamedRange, RangeReader};
 use crate::ops::memory::Reserved;
 use crate::ops::{Consistency, Read, ReadConditions, ReadOutcome, ResponseContent};
 use kvs_client::api::code::Code;
@@ -52,7 +52,7 @@ impl Consul<'_> {
             ConsulQuery::Key(key) => (Scope::Key(key.clone()), key.is_strong()),
             ConsulQuery::Tree(prefix) | ConsulQuery::Names(prefix, _) => {
                 caller.check_list_in_scope(prefix)?;
-                (enclosing(&caller.readable_parts(prefix)), prefix.is_strong())
+                (enclosing_scope(&caller.readable_parts(prefix)), prefix.is_strong())
             }
         };
         let consistency = options.consistency(is_strong);
@@ -63,7 +63,7 @@ impl Consul<'_> {
                 format!("list {:?}", (prefix, caller.readable_parts(prefix)))
             }
         };
-        hold(self.ops, caller, scope, view, consistency, options, read).await
+        blocking_query(self.ops, caller, scope, view, consistency, options, read).await
     }
 
     /// Whoever reads a key whose holder has ended frees it first.
@@ -74,12 +74,12 @@ impl Consul<'_> {
         consistency: Consistency,
         options: ReadOptions,
     ) -> Result<Indexed<Item>, Error> {
-        let current = self.look(caller, query, consistency, options).await?;
+        let current = self.read_once(caller, query, consistency, options).await?;
         if self.ops.is_site() {
             // A site has no replica of the sessions, so it cannot tell who has ended.
             return Ok(current);
         }
-        let orphans = self.locks().orphans(&current.found.value, consistency).await?;
+        let orphans = self.locks().orphaned_keys(&current.found.value, consistency).await?;
         if orphans.is_empty() {
             return Ok(current);
         }
@@ -93,10 +93,10 @@ impl Consul<'_> {
         } else {
             free.await?;
         }
-        self.look(caller, query, consistency, options).await
+        self.read_once(caller, query, consistency, options).await
     }
 
-    async fn look(
+    async fn read_once(
         self,
         caller: &Caller,
         query: &ConsulQuery,
@@ -104,7 +104,7 @@ impl Consul<'_> {
         options: ReadOptions,
     ) -> Result<Indexed<Item>, Error> {
         let (prefix, separator) = match query {
-            ConsulQuery::Key(key) => return self.look_at_key(caller, key, consistency).await,
+            ConsulQuery::Key(key) => return self.read_key(caller, key, consistency).await,
             ConsulQuery::Tree(prefix) => (prefix, None),
             ConsulQuery::Names(prefix, separator) => (prefix, Some(separator.as_str())),
         };
@@ -116,17 +116,17 @@ impl Consul<'_> {
         let parts = caller.readable_parts(prefix);
         let reader =
             RangeReader { ops: self.ops, caller, parts, consistency, with_values, is_urgent: true };
-        let found = self.gather_settled(&reader, &naming).await?;
+        let found = self.read_until_stable(&reader, &naming).await?;
         let index = options.list_index(found.value.digest);
         let item = |(name, (key, entry)): (String, _)| Item {
-            name: cut(&name, prefix, separator).unwrap_or(name),
+            name: cut_at_separator(&name, prefix, separator).unwrap_or(name),
             ..Item::of(key, entry)
         };
         let found = found.map(|found| found.entries.into_iter().map(item).collect());
         Ok(Indexed { index, found })
     }
 
-    async fn look_at_key(
+    async fn read_key(
         self,
         caller: &Caller,
         key: &Key,
@@ -147,7 +147,7 @@ impl Consul<'_> {
         };
         let outcome = match consistency {
             Consistency::Local => self.ops.get(caller, &read).await,
-            Consistency::Quorum => self.ops.promptly(self.ops.get(caller, &read)).await,
+            Consistency::Quorum => self.ops.with_short_timeout(self.ops.get(caller, &read)).await,
         };
         match outcome.map(|outcome| outcome.value) {
             Ok(ReadOutcome::Found(found)) => Ok(Indexed {
@@ -164,19 +164,19 @@ impl Consul<'_> {
     /// After `quorum.timeout`, it is enough that no semaphore's list of holders has changed. Each
     /// holder had its own key before the earlier pass saw it there, so the later pass finds that key.
     /// A client that missed the key would take the holder for dead, and give its place away.
-    async fn gather_settled(
+    async fn read_until_stable(
         self,
         reader: &RangeReader<'_>,
-        naming: &Naming,
-    ) -> Result<Reserved<Gathered>, Error> {
+        naming: &KeyNamer,
+    ) -> Result<Reserved<NamedRange>, Error> {
         let (began, timeout) = (self.ops.clock().instant(), self.ops.config().quorum.timeout);
         let mut previous = None;
         loop {
-            let found = reader.gather(naming).await?;
+            let found = reader.read_range(naming).await?;
             if reader.is_snapshot() {
                 return Ok(found);
             }
-            let Gathered { entries, digest, .. } = &found.value;
+            let NamedRange { entries, digest, .. } = &found.value;
             let holders = entries.iter().filter(|(name, _)| name.ends_with(SEMAPHORE_SUFFIX));
             let holders: Vec<_> = holders.map(|(_, (_, entry))| entry.header.version).collect();
             let waited = self.ops.clock().instant() - began;
@@ -199,15 +199,15 @@ impl Consul<'_> {
     }
 }
 
-fn naming(prefix: TextPrefix, separator: String) -> Naming {
-    Arc::new(
-        move |key| if is_reserved(key) { None } else { cut(name_of(key), &prefix, &separator) },
-    )
+fn naming(prefix: TextPrefix, separator: String) -> KeyNamer {
+    Arc::new(move |key| {
+        if is_reserved(key) { None } else { cut_at_separator(name_of(key), &prefix, &separator) }
+    })
 }
 
 /// Returns the longest text prefix that covers all `parts`, so that a held list needs only one
 /// subscription and sleeps through most changes that it may not read.
-fn enclosing(parts: &[Scope]) -> Scope {
+fn enclosing_scope(parts: &[Scope]) -> Scope {
     let mut texts = parts.iter().map(|part| match part {
         Scope::Key(key) => key.as_str(),
         Scope::Below(prefix) => prefix.as_str(),
@@ -225,7 +225,7 @@ fn enclosing(parts: &[Scope]) -> Scope {
 
 /// Cuts `name` after the first `separator` behind `prefix`. Returns `None` if it does not start with
 /// that: the prefix `a/.` covers the key of the folder mark `a/`, but not its name.
-fn cut(name: &str, prefix: &TextPrefix, separator: &str) -> Option<String> {
+fn cut_at_separator(name: &str, prefix: &TextPrefix, separator: &str) -> Option<String> {
     let rest = name.strip_prefix(prefix.as_str())?;
     if separator.is_empty() {
         return Some(name.to_owned());

@@ -12,9 +12,9 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// How often a held read asks the majority again. If that fails, a holder knows that it must stop.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
+const RECHECK_AFTER: Duration = Duration::from_secs(5);
 /// When one of several does. The difference is how long its read may take and still serve them all.
-const LOOK_EARLY: Duration = Duration::from_secs(3);
+const RECHECK_EARLY: Duration = Duration::from_secs(3);
 
 /// By a hash of what the queries read, and of what they have found.
 #[derive(Default)]
@@ -48,14 +48,14 @@ impl Rechecks {
 
 impl Recheck {
     /// Waits until this query has to read.
-    pub(super) async fn due(self: Arc<Self>) {
+    pub(super) async fn wait_until_due(self: Arc<Self>) {
         loop {
             let at = self.0.lock().at;
-            sleep_until(at + LOOK_EARLY).await;
+            sleep_until(at + RECHECK_EARLY).await;
             if Arc::strong_count(&self) > 1 && self.claim(at) {
                 return;
             }
-            sleep_until(at + LOOK_AGAIN).await;
+            sleep_until(at + RECHECK_AFTER).await;
             if self.0.lock().at == at {
                 return;
             }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use super::blocking::{Indexed, QueryItem, ReadOptions, hold};
+use super::blocking::{Indexed, QueryItem, ReadOptions, blocking_query};
 use super::swap::SwapOutcome::{self, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
 use crate::ops::gather::{RangeReader, by_key, short_hash};
@@ -98,7 +98,7 @@ impl ConsulSessionInfo {
     }
 
     /// How long this version may stay. Clients count on twice the time to live.
-    pub(super) fn patience(&self) -> Option<Duration> {
+    pub(super) fn expires_after(&self) -> Option<Duration> {
         if self.is_live() {
             self.session.ttl.map(|ttl| ttl.saturating_mul(2))
         } else {
@@ -110,14 +110,14 @@ impl ConsulSessionInfo {
         self.session.lock_delay.min(LOCK_DELAY_MAX)
     }
 
-    fn renewed(&self) -> Change {
+    fn renewal(&self) -> Change {
         let mut session = self.session.clone();
         session.progress.created = Some(self.create_index);
         put_json(&session, Lifetime::Unbounded)
     }
 
     /// Returns the change to the next stage: ended, or deleted.
-    pub(super) fn advanced(&self) -> Change {
+    pub(super) fn next_stage(&self) -> Change {
         if !self.is_live() || self.session.lock_delay.is_zero() {
             return Change::Delete;
         }
@@ -141,7 +141,7 @@ pub(super) fn session_key(id: Uuid) -> Key {
     reserved_key(&format!("sessions/{id}"))
 }
 
-pub(super) fn sessions() -> Prefix {
+pub(super) fn sessions_prefix() -> Prefix {
     Prefix::parse(reserved_key("sessions").as_str()).unwrap_or_else(|_| unreachable!("it is a key"))
 }
 
@@ -154,20 +154,20 @@ fn site(caller: &Caller) -> Option<Uuid> {
 }
 
 /// Returns the first group of digits in the ids of the caller's sessions.
-fn owner_mark(caller: &Caller) -> u32 {
+fn owner_tag(caller: &Caller) -> u32 {
     match site(caller) {
-        Some(id) => mark(id.as_bytes()),
-        None => mark(owner(caller).map_or(&[], String::as_bytes)),
+        Some(id) => tag_of(id.as_bytes()),
+        None => tag_of(owner(caller).map_or(&[], String::as_bytes)),
     }
 }
 
-fn mark(owner: &[u8]) -> u32 {
+fn tag_of(owner: &[u8]) -> u32 {
     let [a, b, c, d, ..] = short_hash(&[owner]).to_le_bytes();
     u32::from_le_bytes([a, b, c, d])
 }
 
-fn own_sessions(caller: &Caller) -> TextPrefix {
-    format!("{}/{:08x}", sessions(), owner_mark(caller)).as_str().into()
+fn own_sessions_prefix(caller: &Caller) -> TextPrefix {
+    format!("{}/{:08x}", sessions_prefix(), owner_tag(caller)).as_str().into()
 }
 
 /// The Consul sessions of the whole cluster.
@@ -199,7 +199,7 @@ impl<'a> ConsulSessions<'a> {
             Some(_) => ("site", most.min(SITE_SESSIONS_MAX)),
             None => ("token's `sub`", most),
         };
-        if self.ops.store().count(Scope::Starting(own_sessions(caller))).await? >= most {
+        if self.ops.store().count(Scope::Starting(own_sessions_prefix(caller))).await? >= most {
             let detail = format!(
                 "this {who} already has {most} sessions (limits.sessions_per_owner_max), \
                  counting those in their lock delay; destroy some, and give new ones a `TTL`"
@@ -210,7 +210,7 @@ impl<'a> ConsulSessions<'a> {
         session.progress.site = site(caller);
         let random = uuid::Builder::from_random_bytes(self.ops.clock().random()).into_uuid();
         let (_, second, third, rest) = random.as_fields();
-        let id = Uuid::from_fields(owner_mark(caller), second, third, rest);
+        let id = Uuid::from_fields(owner_tag(caller), second, third, rest);
         self.ops.check_quota(caller, &[(&session_key(id), 0)]).await?;
         let change = put_json(&session, Lifetime::Unbounded);
         swap_as_node(self.ops, caller, session_key(id), change, None).await?;
@@ -223,11 +223,11 @@ impl<'a> ConsulSessions<'a> {
         caller: &Caller,
         id: Uuid,
     ) -> Result<Option<ConsulSessionInfo>, Error> {
-        self.change(caller, id, ConsulSessionInfo::renewed).await
+        self.change(caller, id, ConsulSessionInfo::renewal).await
     }
 
     pub(crate) async fn destroy(self, caller: &Caller, id: Uuid) -> Result<(), Error> {
-        self.change(caller, id, ConsulSessionInfo::advanced).await.map(drop)
+        self.change(caller, id, ConsulSessionInfo::next_stage).await.map(drop)
     }
 
     async fn change(
@@ -238,7 +238,7 @@ impl<'a> ConsulSessions<'a> {
     ) -> Result<Option<ConsulSessionInfo>, Error> {
         self.admit(caller)?;
         until_swapped(self.ops, || async move {
-            let Some(info) = self.live(caller, id).await? else { return Ok(Done(None)) };
+            let Some(info) = self.read_live(caller, id).await? else { return Ok(Done(None)) };
             if !info.belongs_to(caller) && !caller.is_admin() {
                 let detail = "the session was created by a token with a different `sub`; use that \
                               token, or one with the scope `admin`";
@@ -261,15 +261,15 @@ impl<'a> ConsulSessions<'a> {
     ) -> Result<Indexed<ConsulSessionInfo>, Error> {
         let may_read_all = match caller.site() {
             Some(_) => caller.is_admin(),
-            None => caller.check_read_prefix(&sessions()).is_ok(),
+            None => caller.check_read_prefix(&sessions_prefix()).is_ok(),
         };
         if !may_read_all {
             caller.check_some_strong_swap()?;
         }
         let prefix = match id {
             Some(id) => session_key(id).as_str().into(),
-            None if may_read_all && caller.site().is_none() => (&sessions()).into(),
-            None => own_sessions(caller),
+            None if may_read_all && caller.site().is_none() => (&sessions_prefix()).into(),
+            None => own_sessions_prefix(caller),
         };
         let is_listed = &|info: &ConsulSessionInfo| {
             // Two owners may have the same mark.
@@ -288,7 +288,7 @@ impl<'a> ConsulSessions<'a> {
             is_urgent: true,
         };
         let read = || async move {
-            let found: Reserved<Vec<_>> = reader.gather(&by_key()).await?.map(|found| {
+            let found: Reserved<Vec<_>> = reader.read_range(&by_key()).await?.map(|found| {
                 let entries = found.entries.values();
                 let all = entries.filter_map(|(key, entry)| ConsulSessionInfo::of(key, entry));
                 all.filter(is_listed).collect()
@@ -299,7 +299,7 @@ impl<'a> ConsulSessions<'a> {
         };
         let only_of = if may_read_all { None } else { Some(owner(caller)) };
         let view = || format!("sessions {:?}", (&reader.parts, node, site(caller), only_of));
-        hold(self.ops, caller, scope, view, reader.consistency, options, read).await
+        blocking_query(self.ops, caller, scope, view, reader.consistency, options, read).await
     }
 
     pub(super) async fn read(
@@ -323,12 +323,12 @@ impl<'a> ConsulSessions<'a> {
             let site = info.session.progress.site.map(|id| NodeId::from_u128(id.as_u128()));
             site.and_then(|id| hub.record(SiteNumber::within(id)))
         } else {
-            hub.records().into_iter().find(|site| mark(site.id.as_bytes()) == id.as_fields().0)
+            hub.records().into_iter().find(|site| tag_of(site.id.as_bytes()) == id.as_fields().0)
         };
         site.is_none_or(|site| site.scope.writes(key))
     }
 
-    pub(super) async fn live(
+    pub(super) async fn read_live(
         self,
         caller: &Caller,
         id: Uuid,

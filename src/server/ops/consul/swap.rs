@@ -42,7 +42,7 @@ where
 }
 
 pub(super) async fn read_strong(ops: &Ops, key: &Key) -> Result<Option<Entry>, Error> {
-    ops.promptly(ops.node.quorum.read(key)).await
+    ops.with_short_timeout(ops.node.quorum.read(key)).await
 }
 
 /// Writes a strong key by the node's authority.

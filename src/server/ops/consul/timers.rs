@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::KEYS_AT_ONCE;
 use super::item::Item;
 use super::locks::Locks;
-use super::sessions::{ConsulSessionInfo, ConsulSessions, sessions};
+use super::sessions::{ConsulSessionInfo, ConsulSessions, sessions_prefix};
 use crate::ops::{Caller, Consistency, Error, ITEMS_MAX, Ops};
 use kvs_core::model::{Key, Prefix};
 use kvs_store::feed::Scope;
@@ -42,11 +42,11 @@ struct SessionTimer {
 }
 
 /// Ends the sessions that are not renewed, and deletes those that have ended.
-pub(super) async fn time_sessions(ops: &Arc<Ops>) -> Infallible {
+pub(super) async fn run_session_timers(ops: &Arc<Ops>) -> Infallible {
     let node = Caller::node();
     let mut timers = Timers::new();
     let mut endings = FuturesUnordered::new();
-    let mut watcher = ops.store().feed().watch(sessions(), None);
+    let mut watcher = ops.store().feed().watch(sessions_prefix(), None);
     // After a missed change or a failed read, a session may lack its timer and would never end.
     let mut has_all = false;
     let mut tick = ops.clock().instant();
@@ -79,7 +79,7 @@ pub(super) async fn time_sessions(ops: &Arc<Ops>) -> Infallible {
 async fn start_all_timers(ops: &Ops, timers: &mut Timers) -> Result<(), StorageError> {
     let mut after = None;
     loop {
-        let page = ops.store().scan(&sessions(), after.as_ref(), ITEMS_MAX, None).await?;
+        let page = ops.store().scan(&sessions_prefix(), after.as_ref(), ITEMS_MAX, None).await?;
         for (key, _) in page.items {
             start_timer(ops, timers, key).await?;
         }
@@ -91,10 +91,10 @@ async fn start_all_timers(ops: &Ops, timers: &mut Timers) -> Result<(), StorageE
 /// Starts the timer for the version that this node has now, unless that is already running.
 async fn start_timer(ops: &Ops, timers: &mut Timers, key: Key) -> Result<(), StorageError> {
     if let Some(info) = local_session(ops, &key).await?
-        && let Some(patience) = info.patience()
+        && let Some(ttl) = info.expires_after()
     {
         if timers.get(&key).is_none_or(|timer| timer.version != info.version) {
-            let due = ops.clock().instant() + patience;
+            let due = ops.clock().instant() + ttl;
             timers.insert(key, SessionTimer { version: info.version, due });
         }
     } else {
@@ -107,7 +107,7 @@ async fn advance_session(ops: &Arc<Ops>, node: &Caller, key: Key, version: Uuid)
     // All nodes try this, and the swap fails for those that are late or have missed a renewal.
     if let Ok(Some(info)) = local_session(ops, &key).await
         && info.version == version
-        && let Err(error) = ConsulSessions::new(ops).swap(node, &info, info.advanced()).await
+        && let Err(error) = ConsulSessions::new(ops).swap(node, &info, info.next_stage()).await
     {
         tracing::debug!(%error, %key, "cannot end a Consul session yet");
     }
@@ -121,7 +121,7 @@ async fn local_session(ops: &Ops, key: &Key) -> Result<Option<ConsulSessionInfo>
 }
 
 pub(super) async fn run_sweeper(ops: &Arc<Ops>) -> Infallible {
-    let mut changes = ops.store().feed().changes(Scope::Below(sessions()));
+    let mut changes = ops.store().feed().changes(Scope::Below(sessions_prefix()));
     loop {
         // Every node sweeps. If they begin at different times, the first leaves nothing to do.
         let [chance] = ops.clock().random();
@@ -145,7 +145,7 @@ async fn sweep(ops: &Arc<Ops>) -> Result<(), Error> {
     };
     let held =
         ops.store().fold(Scope::Below(Prefix::strong()), false, Vec::new(), keep_held).await?;
-    let mut orphans = Locks::new(ops).orphans(&held, Consistency::Local).await?;
+    let mut orphans = Locks::new(ops).orphaned_keys(&held, Consistency::Local).await?;
     drop(held);
     let rest_until = began + (ops.clock().instant() - began) * SWEEP_REST_FACTOR;
     // A key that cannot be freed ends the sweep, so it must not always come before the others.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::item::{Item, StoredAs, name_of, unchanged};
+use super::item::{Item, StoredAs, expect_unchanged, name_of};
 use super::locks::Locks;
 use super::sessions::ConsulSessions;
 use super::swap::SwapOutcome::{self, Again, Done};
@@ -149,7 +149,7 @@ impl Consul<'_> {
         if results.is_ok() {
             for key in &locked {
                 // The lock is stored, so an error must not claim that nothing was written.
-                let waited = self.locks().outwait_delay(key).await;
+                let waited = self.locks().await_lock_delay(key).await;
                 waited.map_err(|error| Error::new(Code::OutcomeUnknown, error.detail))?;
             }
         }
@@ -203,7 +203,10 @@ impl<'a> Plan<'a> {
         let is_blind = is_overwrite && !key.is_strong();
         let current = if is_blind { None } else { self.current(key).await? };
         let next = |value: &Bytes, flags: &u64| {
-            current.clone().unwrap_or_else(|| Item::new(key.clone())).next(value.clone(), *flags)
+            current
+                .clone()
+                .unwrap_or_else(|| Item::new(key.clone()))
+                .next_version(value.clone(), *flags)
         };
         let has_index = |index: u64| match &current {
             Some(item) => index != 0 && item.modify_index() == index,
@@ -264,7 +267,7 @@ impl<'a> Plan<'a> {
         let name = &item.name;
         let id: Result<Uuid, _> = id.parse().map_err(|_| shown(id));
         let session = match &id {
-            Ok(id) => ConsulSessions::new(self.ops).live(self.caller, *id).await?,
+            Ok(id) => ConsulSessions::new(self.ops).read_live(self.caller, *id).await?,
             Err(_) => None,
         };
         let Some(session) = session else {
@@ -302,7 +305,7 @@ impl<'a> Plan<'a> {
         let item = if is_reserved(key) {
             None
         } else if key.is_strong() {
-            Locks::new(self.ops).freed(self.caller, key).await?
+            Locks::new(self.ops).read_and_free(self.caller, key).await?
         } else {
             // Values are only loaded once there is memory for them.
             let header = self.ops.store().head(key).await?;
@@ -355,7 +358,7 @@ impl<'a> Plan<'a> {
         let Self { ops, caller, read, written, .. } = self;
         let keys = read.keys().chain(written.keys()).collect::<BTreeSet<_>>().len();
         let compare: Vec<_> =
-            read.into_iter().map(|(key, item)| (key, unchanged(item.as_ref()))).collect();
+            read.into_iter().map(|(key, item)| (key, expect_unchanged(item.as_ref()))).collect();
         let bytes = written.values().flatten().map(|item| item.value.len()).sum();
         let hash = move || -> Vec<_> {
             let change = |item: Item| item.to_change(Lifetime::Unbounded);

@@ -93,9 +93,9 @@ impl OriginPolicy {
         let is_anonymous =
             || request.method != Method::OPTIONS && !request.headers.contains_key(AUTHORIZATION);
         if (self.loopback || self.open || (self.anonymous && is_anonymous()))
-            && !is_health(request.uri.path())
+            && !is_health_check(request.uri.path())
             && let Some((host, text)) = &host
-            && !host.as_ref().is_some_and(|host| self.is_own(host))
+            && !host.as_ref().is_some_and(|host| self.is_own_host(host))
         {
             let host: String = text.chars().take(100).collect();
             let detail = format!(
@@ -105,11 +105,11 @@ impl OriginPolicy {
             return Err(Error::new(Code::Misdirected, detail));
         }
         let host = host.and_then(|(host, _)| host);
-        if !self.passes(request, host.as_ref()) {
+        if !self.is_origin_allowed(request, host.as_ref()) {
             let detail = "cross-origin request denied; to allow it, add the origin to http.origins";
             return Err(Error::new(Code::Forbidden, detail));
         }
-        check_coding(&request.headers)
+        check_transfer_coding(&request.headers)
     }
 
     /// Responds to a CORS preflight from an allowed origin, or returns `None` for any other
@@ -134,7 +134,7 @@ impl OriginPolicy {
         Some(response)
     }
 
-    fn is_own(&self, host: &WebHost) -> bool {
+    fn is_own_host(&self, host: &WebHost) -> bool {
         let fits = |known: &WebHost| {
             known.name == host.name && (known.port.is_none() || known.port == host.port)
         };
@@ -145,7 +145,7 @@ impl OriginPolicy {
 
     /// Whether the request is same-origin, a navigation, from an allowed origin, or not from a
     /// browser.
-    fn passes(&self, request: &Parts, host: Option<&WebHost>) -> bool {
+    fn is_origin_allowed(&self, request: &Parts, host: Option<&WebHost>) -> bool {
         let headers = &request.headers;
         let only = |name: &HeaderName, fits: &[&str]| {
             headers.get_all(name).iter().all(|value| fits.iter().any(|fit| value == *fit))
@@ -175,7 +175,7 @@ impl OriginPolicy {
 }
 
 /// Whether this is a health check, which any host may send and which is never shed.
-pub(super) fn is_health(path: &str) -> bool {
+pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/health/")
 }
 
@@ -210,7 +210,7 @@ fn request_host(request: &Parts) -> Result<Option<(Option<WebHost>, &str)>, Erro
 }
 
 /// Rejects transfer codings other than `chunked`, which hyper would pass through undecoded.
-fn check_coding(headers: &HeaderMap) -> Result<(), Error> {
+fn check_transfer_coding(headers: &HeaderMap) -> Result<(), Error> {
     let chunked = |value: &HeaderValue| value.as_bytes().eq_ignore_ascii_case(b"chunked");
     match only_value(headers, &TRANSFER_ENCODING) {
         Ok(None) => Ok(()),

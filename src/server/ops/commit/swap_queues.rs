@@ -1,12 +1,12 @@
-//! Turns for clients that compete to swap one key, if they ask for them with `queue`.
+//! Queues the clients that compete to swap one key, if they ask for that with `queue`.
 //!
 //! Of all the swaps that expect one version, only one can win. If every loser retried at once, the
 //! node would spend its time rejecting them. So after each win only one loser gets its rejection,
 //! with the key's current version, and the others wait in line. The winner's response is held until
 //! the next swap has arrived. Otherwise the winner would always be first and win again.
 //!
-//! Turns only delay responses. They reserve nothing, and any swap with the right version wins. A
-//! line exists only while swaps of its key are in progress, so the limits on connections and bodies
+//! A queue only delays responses. It reserves nothing, and any swap with the right version wins. It
+//! exists only while swaps of its key are in progress, so the limits on connections and bodies
 //! also bound its memory, and a swap that is alone never waits.
 
 use std::collections::{HashMap, VecDeque};
@@ -21,70 +21,70 @@ use kvs_core::model::{Condition, Expected, Key, Receipt, Tags};
 use kvs_runtime::clock::Clock;
 use kvs_store::{CURRENT_BYTES_MAX, Entry, Store, Write, WriteError};
 
-/// How long a client has to use its turn. If it does not, everyone in line is answered: clients
-/// that give up, back off or are far away do not keep the node busy anyway.
-const TURN: Duration = Duration::from_millis(3);
+/// The time slot in which an answered client can retry. After it, the whole queue is answered:
+/// clients that give up, back off or are far away do not keep the node busy anyway.
+const SLOT: Duration = Duration::from_millis(3);
 /// Losers wait only for this long after the latest win.
 const HOT: Duration = Duration::from_millis(20);
-/// Both are extended by twice the time that the winning swap took, up to this limit, so that turns
+/// Both are extended by twice the time that the winning swap took, up to this limit, so that queues
 /// also work on a busy machine or a slow disk.
 const SLACK_MAX: Duration = Duration::from_millis(100);
 const WAIT_MAX: Duration = Duration::from_millis(250);
 /// Further losers are answered at once.
-const LINE_MAX: usize = 1024;
+const LOSERS_MAX: usize = 1024;
 
 /// The keys that are being swapped.
-pub(in crate::ops) struct Turns {
+pub(in crate::ops) struct SwapQueues {
     clock: Clock,
-    lines: Mutex<HashMap<Key, SwapLine>>,
+    by_key: Mutex<HashMap<Key, SwapQueue>>,
 }
 
 /// The swaps in progress for one key. Dropping a sender releases its response.
 #[derive(Default)]
-struct SwapLine {
+struct SwapQueue {
     contenders: usize,
     hot_until: Option<Instant>,
     /// Whether a loser has been answered since the latest win.
-    is_turn_taken: bool,
+    is_slot_taken: bool,
     losers: VecDeque<oneshot::Sender<()>>,
     winner: Option<oneshot::Sender<()>>,
 }
 
 /// A swap in progress.
 struct Contender<'a> {
-    turns: &'a Turns,
+    queues: &'a SwapQueues,
     write: Write,
     entered_at: Instant,
 }
 
-impl Turns {
+impl SwapQueues {
     pub(in crate::ops) fn new(clock: Clock) -> Self {
-        Self { clock, lines: Mutex::default() }
+        Self { clock, by_key: Mutex::default() }
     }
 
-    /// Like [`Store::write`], but may delay the result until it is this client's turn.
+    /// Like [`Store::write`], but may delay the result until this client is next in line.
     pub(super) async fn write(&self, store: &Store, write: Write) -> Result<Receipt, WriteError> {
-        let contender = self.enter(&write);
+        let contender = self.register(&write);
         let result = store.write(write).await;
         match contender {
-            Some(contender) => contender.settle(store, result).await,
+            Some(contender) => contender.finish(store, result).await,
             None => result,
         }
     }
 
     /// Registers a write that is about to be submitted. Returns `None` unless it expects a certain
     /// version or value, since only then does a rejection help the client to try again.
-    fn enter(&self, write: &Write) -> Option<Contender<'_>> {
+    fn register(&self, write: &Write) -> Option<Contender<'_>> {
         write.conditions.iter().find(|condition| match condition {
             Condition::Expect(expected) => !matches!(expected, Expected::Absent | Expected::Exists),
             other => matches!(other, Condition::Match(Tags::These(_))),
         })?;
         let contender =
-            Contender { turns: self, write: write.clone(), entered_at: self.clock.instant() };
-        contender.line(|line| {
-            line.contenders += 1;
+            Contender { queues: self, write: write.clone(), entered_at: self.clock.instant() };
+        contender.with_queue(|queue| {
+            queue.contenders += 1;
             // The next swap has arrived, so the winner may have its response.
-            line.winner = None;
+            queue.winner = None;
         });
         Some(contender)
     }
@@ -92,57 +92,57 @@ impl Turns {
 
 impl Contender<'_> {
     /// Takes the store's decision, and returns the one to send when it is time to send it.
-    async fn settle(
+    async fn finish(
         self,
         store: &Store,
         mut result: Result<Receipt, WriteError>,
     ) -> Result<Receipt, WriteError> {
-        let slack = SLACK_MAX.min(2 * (self.turns.clock.instant() - self.entered_at));
+        let slack = SLACK_MAX.min(2 * (self.queues.clock.instant() - self.entered_at));
         let has_lost = matches!(result, Err(WriteError::PreconditionFailed { current: Some(_) }));
-        if has_lost && self.wait_for_turn().await {
+        if has_lost && self.wait_for_slot().await {
             result = self.decide_again(store).await;
         }
         if result.is_ok() {
-            self.pass_turn(slack).await;
+            self.pass_slot(slack).await;
         }
         result
     }
 
     /// Returns whether it had to wait.
-    async fn wait_for_turn(&self) -> bool {
-        let clock = &self.turns.clock;
+    async fn wait_for_slot(&self) -> bool {
+        let clock = &self.queues.clock;
         let deadline = clock.instant() + WAIT_MAX;
-        let wait_until = |line: &mut SwapLine| {
-            Some(line.hot_until?.min(deadline)).filter(|at| *at > clock.instant())
+        let wait_until = |queue: &mut SwapQueue| {
+            Some(queue.hot_until?.min(deadline)).filter(|at| *at > clock.instant())
         };
-        let (sender, mut turn) = oneshot::channel();
-        let waits = self.line(|line| {
-            let is_taken = std::mem::replace(&mut line.is_turn_taken, true);
-            let waits = is_taken && wait_until(line).is_some() && line.losers.len() < LINE_MAX;
+        let (sender, mut woken) = oneshot::channel();
+        let waits = self.with_queue(|queue| {
+            let is_taken = std::mem::replace(&mut queue.is_slot_taken, true);
+            let waits = is_taken && wait_until(queue).is_some() && queue.losers.len() < LOSERS_MAX;
             if waits {
-                line.losers.push_back(sender);
+                queue.losers.push_back(sender);
             }
             waits
         });
         while waits
-            && let Some(until) = self.line(wait_until)
-            && timeout_at(until, &mut turn).await.is_err()
+            && let Some(until) = self.with_queue(wait_until)
+            && timeout_at(until, &mut woken).await.is_err()
         {}
         waits
     }
 
-    async fn pass_turn(&self, slack: Duration) {
+    async fn pass_slot(&self, slack: Duration) {
         let (sender, next_swap) = oneshot::channel();
-        let is_passed = self.line(|line| {
-            line.hot_until = Some(self.turns.clock.instant() + HOT + slack);
-            let mut losers = std::iter::from_fn(|| line.losers.pop_front());
-            line.is_turn_taken = losers.any(|loser| loser.send(()).is_ok());
-            line.winner = if line.is_turn_taken { Some(sender) } else { None };
-            line.is_turn_taken
+        let is_passed = self.with_queue(|queue| {
+            queue.hot_until = Some(self.queues.clock.instant() + HOT + slack);
+            let mut losers = std::iter::from_fn(|| queue.losers.pop_front());
+            queue.is_slot_taken = losers.any(|loser| loser.send(()).is_ok());
+            queue.winner = if queue.is_slot_taken { Some(sender) } else { None };
+            queue.is_slot_taken
         });
-        if is_passed && timeout(TURN + slack, next_swap).await.is_err() {
-            self.line(|line| {
-                *line = SwapLine { contenders: line.contenders, ..SwapLine::default() }
+        if is_passed && timeout(SLOT + slack, next_swap).await.is_err() {
+            self.with_queue(|queue| {
+                *queue = SwapQueue { contenders: queue.contenders, ..SwapQueue::default() }
             });
         }
     }
@@ -165,17 +165,17 @@ impl Contender<'_> {
         }
     }
 
-    fn line<T>(&self, access: impl FnOnce(&mut SwapLine) -> T) -> T {
-        access(self.turns.lines.lock().entry(self.write.key.clone()).or_default())
+    fn with_queue<T>(&self, access: impl FnOnce(&mut SwapQueue) -> T) -> T {
+        access(self.queues.by_key.lock().entry(self.write.key.clone()).or_default())
     }
 }
 
 impl Drop for Contender<'_> {
     fn drop(&mut self) {
-        let mut lines = self.turns.lines.lock();
-        match lines.get_mut(&self.write.key) {
-            Some(line) if line.contenders > 1 => line.contenders -= 1,
-            _ => drop(lines.remove(&self.write.key)),
+        let mut by_key = self.queues.by_key.lock();
+        match by_key.get_mut(&self.write.key) {
+            Some(queue) if queue.contenders > 1 => queue.contenders -= 1,
+            _ => drop(by_key.remove(&self.write.key)),
         }
     }
 }
@@ -198,7 +198,7 @@ mod tests {
     const STEP: Duration = Duration::from_millis(1);
     const SLACK: Duration = Duration::from_millis(4);
 
-    struct Rig(Turns, Store);
+    struct Rig(SwapQueues, Store);
 
     impl Rig {
         async fn new() -> Self {
@@ -212,7 +212,7 @@ mod tests {
                 }
             }));
             store.write(put("k", b"0")).await.unwrap();
-            Self(Turns::new(clock), store)
+            Self(SwapQueues::new(clock), store)
         }
 
         /// Returns the current value if the swap fails, after checking that it is current.
@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn clients_win_in_turn_and_lose_about_once_per_win() {
+    async fn clients_win_in_order_and_lose_about_once_per_win() {
         let rig = Rig::new().await;
         let client = async |_| {
             let mut seen = 0;
@@ -261,7 +261,7 @@ mod tests {
         };
         let all = join_all((0..16).map(client)).await;
         assert!(all.iter().all(|(wins, losses)| *wins >= 9 && *losses <= 13), "{all:?}");
-        assert!(rig.0.lines.lock().is_empty());
+        assert!(rig.0.by_key.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
@@ -273,12 +273,12 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_loser_wins_if_its_value_is_back_and_an_unused_turn_ends_the_line() {
+    async fn a_loser_wins_if_its_value_is_back_and_an_unused_slot_empties_the_queue() {
         let rig = Rig::new().await;
         let there_and_back = async { (rig.swap(0, 1).await, rig.swap(1, 0).await) };
         let all = tokio::join!(biased; there_and_back, rig.swap(0, 2), rig.swap(0, 3), rig.swap(0, 4), rig.timed(0, 5));
         assert_eq!((all.0, all.1, all.2, all.3), ((Ok(()), Ok(())), Err(1), Ok(()), Err(3)));
-        assert_eq!(all.4, 6 * STEP + TURN + SLACK);
+        assert_eq!(all.4, 6 * STEP + SLOT + SLACK);
     }
 
     #[tokio::test(start_paused = true)]
