@@ -88,7 +88,7 @@ impl CliError {
     }
 
     /// A response has ended early, so any output is incomplete.
-    pub(crate) fn cut(url: String, so_far: &str, reason: String) -> Self {
+    pub(crate) fn truncated(url: String, so_far: &str, reason: String) -> Self {
         let message =
             format!("the response from {url} was cut short after {so_far}: {reason}; try again");
         Self::Transport { error: Error::Cut { url, reason }.into(), message }
@@ -133,10 +133,10 @@ impl CliError {
     }
 
     /// Whether the same request may succeed later.
-    pub(crate) fn may_pass(&self) -> bool {
+    pub(crate) fn is_transient(&self) -> bool {
         match self {
             Self::Temporary(_) => true,
-            Self::Context { cause, .. } => cause.may_pass(),
+            Self::Context { cause, .. } => cause.is_transient(),
             _ => matches!(self.as_transport(), Some(Error::Cut { .. })),
         }
     }
@@ -248,7 +248,7 @@ mod tests {
         });
         let file =
             CliError::File { verb: "read", path: "f".into(), error: io(io::ErrorKind::NotFound) };
-        let cut = CliError::cut("u".into(), "1 B", "r".into());
+        let cut = CliError::truncated("u".into(), "1 B", "r".into());
         let response =
             CliError::transport(Error::BadResponse { url: "u".into(), problem: "p".into() });
         let stranger = CliError::transport(Error::NotANode {

@@ -39,7 +39,7 @@ use self::client::{Client, ClientOptions};
 use self::cluster::init::{self, ClusterCommand};
 use self::cluster::{backup, deploy, manage, quorum, site, ui};
 pub use self::data::lines;
-use self::data::listing::{self, ConsistencyOption, Under};
+use self::data::listing::{self, ConsistencyOption, PrefixArg};
 use self::data::write::WaitOption;
 use self::data::{
     cas, edit, export, history, import, job, lock, superseded, txn, values, wait, watch,
@@ -164,7 +164,7 @@ enum Command {
     /// List the direct children of a prefix, like a directory
     Ls {
         #[command(flatten)]
-        under: Under,
+        under: PrefixArg,
         #[command(flatten)]
         consistency: ConsistencyOption,
     },
@@ -188,7 +188,7 @@ enum Command {
     #[command(after_help = watch::AFTER_HELP)]
     Watch {
         #[command(flatten)]
-        under: Under,
+        under: PrefixArg,
         /// Resume after this position, taken from earlier output or a `Kvs-Position` response
         /// header
         #[arg(long, value_name = "POSITION")]
@@ -315,9 +315,13 @@ enum Command {
 fn command() -> clap::Command {
     Arguments::command().mut_subcommands(|command| match command.get_name() {
         "serve" | "cert" | "gossip-key" | "restore" | "verify" | "config" | "completions"
-        | "man" | "help" => offline(command),
+        | "man" | "help" => without_client_options(command),
         "token" | "cluster" => command.mut_subcommands(|inner| {
-            if ["revoke", "wait"].contains(&inner.get_name()) { inner } else { offline(inner) }
+            if ["revoke", "wait"].contains(&inner.get_name()) {
+                inner
+            } else {
+                without_client_options(inner)
+            }
         }),
         _ => command,
     })
@@ -339,7 +343,7 @@ fn command_with_sections() -> clap::Command {
 
 /// Hides and rejects the client options. clap cannot exempt a command from global options, so this
 /// shadows them.
-fn offline(command: clap::Command) -> clap::Command {
+fn without_client_options(command: clap::Command) -> clap::Command {
     let reject = |_: &str| Err::<String, _>("this command does not connect to a node");
     let options = [("url", "url"), ("ca", "ca"), ("token", "token"), ("token_file", "token-file")];
     command.args(options.map(|(id, long)| Arg::new(id).long(long).hide(true).value_parser(reject)))
@@ -362,17 +366,17 @@ pub fn main() -> ExitCode {
             }
             run(arguments)
         }
-        Err(error) => usage(&hints::with_hint(error)),
+        Err(error) => print_usage(&hints::with_hint(error)),
     }
 }
 
 /// Prints a usage error, or the help text, which clap also returns as an error.
-fn usage(error: &clap::Error) -> ExitCode {
+fn print_usage(error: &clap::Error) -> ExitCode {
     let json = error.use_stderr() && hints::asks_for_json(std::env::args_os());
     if json {
         let text = error.to_string();
         let error = CliError::Usage(text.trim_start_matches("error: ").trim_end().to_owned());
-        report(&error, Format::Json);
+        print_error(&error, Format::Json);
     } else {
         // The reader may have closed the pipe.
         let _ = error.print();
@@ -399,7 +403,7 @@ fn exit_status(done: Result, format: Format) -> u8 {
         Ok(()) => 0,
         Err(error) => {
             if !error.is_silent() {
-                report(&error, format);
+                print_error(&error, format);
             }
             error.exit_code()
         }
@@ -407,18 +411,18 @@ fn exit_status(done: Result, format: Format) -> u8 {
 }
 
 /// Prints an error to standard error in the requested format.
-fn report(error: &CliError, format: Format) {
+fn print_error(error: &CliError, format: Format) {
     match (format, error) {
         (Format::Json, _) => print_line(&output::escape_invisible(&error.json())),
         (Format::Text, CliError::Config(_) | CliError::Faults(_)) => {
-            error.to_string().lines().for_each(note);
+            error.to_string().lines().for_each(notice);
         }
-        (Format::Text, _) => note(&error.to_string()),
+        (Format::Text, _) => notice(&error.to_string()),
     }
 }
 
 /// Prints a message to standard error, prefixed with `kvs:`.
-fn note(text: &str) {
+fn notice(text: &str) {
     print_line(&format!("kvs: {}", output::printable(text)));
 }
 
@@ -463,7 +467,9 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Apply(command) => block_on(apply::apply(&open()?, &command, out)),
         Command::Follow(command) => block_on(follow::follow(&connection, &command, out)),
         Command::Rollout(command) => block_on(rollout::rollout(&open()?, &command, out)),
-        Command::Status { health: None } => block_on(manage::status(&open()?.waiting(false), out)),
+        Command::Status { health: None } => {
+            block_on(manage::status(&open()?.wait_if_busy(false), out))
+        }
         Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
         Command::Members => block_on(manage::members(&open()?, out)),
         Command::Site(command) => block_on(site::site(&open()?, command, out)),
@@ -473,7 +479,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),
         Command::Leave { name, force } => block_on(manage::leave(&open()?, &name, force, out)),
         Command::Import(command) => {
-            block_on(import::import(&open()?.waiting(false), &command, &Clock::system(), out))
+            block_on(import::import(&open()?.wait_if_busy(false), &command, &Clock::system(), out))
         }
         Command::Export(export::Export { under, from, votes }) => match from {
             Some(dir) => export::export_dir(&dir, &under.prefix, votes, Clock::system().now(), out),

@@ -4,7 +4,7 @@ use clap_complete::Shell;
 
 use super::error::{CliError, Result};
 use super::output::{Output, terminal_width};
-use super::{command, command_with_sections, hints, usage};
+use super::{command, command_with_sections, hints, print_usage};
 use kvs_server::http;
 
 /// Maximum width of the API reference.
@@ -24,7 +24,7 @@ pub(crate) fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
     let words = ["kvs".to_owned()].into_iter().chain(topic).chain(["--help".to_owned()]);
     let Err(explained) = command_with_sections().try_get_matches_from(words) else { return Ok(()) };
     let status = u8::try_from(explained.exit_code()).unwrap_or(2);
-    usage(&hints::with_hint(explained));
+    print_usage(&hints::with_hint(explained));
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 

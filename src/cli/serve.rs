@@ -12,7 +12,7 @@ use tempfile::TempDir;
 
 use super::error::{CliError, Result};
 use super::output::Output;
-use super::{exit_status, note};
+use super::{exit_status, notice};
 use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
@@ -60,7 +60,7 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
     /// Override a setting, e.g. --set http.listen=127.0.0.1:8081 (repeatable)
-    #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     set: Vec<(String, String)>,
     /// Also listen on this Unix socket. Its owner, its group and root are administrators there,
     /// without a token
@@ -83,7 +83,7 @@ pub(crate) struct Serve {
 }
 
 /// Parses `KEY=VALUE`.
-pub(crate) fn pair(text: &str) -> Result<(String, String), String> {
+pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), String> {
     match text.split_once('=') {
         Some((key, value)) if !key.trim().is_empty() => {
             Ok((key.trim().to_owned(), value.trim().to_owned()))
@@ -141,7 +141,7 @@ pub(crate) fn serve(args: Serve, out: &mut Output<'_>) -> Result {
         tracing::warn!("{warning}");
     }
     if let Some(dir) = &temporary {
-        note(&format!(
+        notice(&format!(
             "development node; data in {} will be deleted on exit",
             dir.path().display()
         ));
@@ -296,8 +296,8 @@ mod tests {
 
     #[test]
     fn a_setting_needs_a_key_and_an_equals_sign() {
-        assert_eq!(pair("a.b = c=d"), Ok(("a.b".to_owned(), "c=d".to_owned())));
-        assert!(pair("a").is_err() && pair("=b").is_err());
+        assert_eq!(parse_key_value("a.b = c=d"), Ok(("a.b".to_owned(), "c=d".to_owned())));
+        assert!(parse_key_value("a").is_err() && parse_key_value("=b").is_err());
     }
 
     #[test]

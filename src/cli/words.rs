@@ -11,7 +11,7 @@ pub(crate) fn count(n: u64, noun: &str) -> String {
 }
 
 /// Formats a duration, e.g. `7 ms` or `1.25 s`.
-pub(crate) fn span(span: Duration) -> String {
+pub(crate) fn format_duration(span: Duration) -> String {
     if span < Duration::from_secs(1) {
         format!("{} ms", span.as_millis())
     } else {
@@ -55,8 +55,8 @@ mod tests {
     #[test]
     fn counts_and_durations_read_as_words() {
         assert_eq!([0, 1, 2].map(|n| count(n, "record")), ["0 records", "1 record", "2 records"]);
-        assert_eq!(span(Duration::from_millis(7)), "7 ms");
-        assert_eq!(span(Duration::from_millis(1257)), "1.25 s");
+        assert_eq!(format_duration(Duration::from_millis(7)), "7 ms");
+        assert_eq!(format_duration(Duration::from_millis(1257)), "1.25 s");
     }
 
     #[test]

@@ -42,14 +42,14 @@ impl Client {
     /// Validates the options and creates a client. Does not connect yet.
     pub(crate) fn open(connection: &ClientOptions) -> Result<Self> {
         let options = connection.for_library()?;
-        let nodes = interactive::Client::new(&options, crate::note)
-            .map_err(|error| trust::unusable(&error, options.ca.as_deref()))?;
+        let nodes = interactive::Client::new(&options, crate::notice)
+            .map_err(|error| trust::ca_load_error(&error, options.ca.as_deref()))?;
         Ok(Self { nodes, waits: true, is_pinned: false, ca: options.ca })
     }
 
     /// Returns a client that waits for a busy node, or one that gives each node a single attempt.
     /// The second kind suits a caller that has its own loop, or can do without an answer.
-    pub(crate) fn waiting(&self, waits: bool) -> Self {
+    pub(crate) fn wait_if_busy(&self, waits: bool) -> Self {
         Self { waits, ..self.clone() }
     }
 
@@ -78,17 +78,17 @@ impl Client {
         request: NodeRequest,
         timeout: Duration,
     ) -> Result<Response> {
-        let sent = self.nodes.send(self.limit(request, timeout)).await;
+        let sent = self.nodes.send(self.with_timeouts(request, timeout)).await;
         sent.map_err(|failure| self.explain_failure(*failure))
     }
 
     /// Sends a request and returns the whole response body.
     pub(crate) async fn fetch(&self, request: NodeRequest, timeout: Duration) -> Result<Vec<u8>> {
-        let fetched = self.nodes.fetch(self.limit(request, timeout)).await;
+        let fetched = self.nodes.fetch(self.with_timeouts(request, timeout)).await;
         fetched.map_err(|failure| self.explain_failure(*failure))
     }
 
-    fn limit(&self, request: NodeRequest, timeout: Duration) -> NodeRequest {
+    fn with_timeouts(&self, request: NodeRequest, timeout: Duration) -> NodeRequest {
         let request = request.timeout(timeout).pinned_if(self.is_pinned);
         if self.waits { request } else { request.retry_for(Duration::ZERO) }
     }
@@ -104,7 +104,7 @@ impl Client {
 
     /// Reads the next chunk of the body, or `None` at the end. `so_far` describes the progress for
     /// the error message.
-    pub(crate) async fn chunk(
+    pub(crate) async fn read_chunk(
         &self,
         response: &mut Response,
         so_far: impl FnOnce() -> String,
@@ -113,10 +113,10 @@ impl Client {
         chunk.map_err(|error| self.explain_after(error, so_far))
     }
 
-    pub(crate) async fn body(&self, response: Response) -> Result<Vec<u8>> {
+    pub(crate) async fn read_body(&self, response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         let read = self.node().read(response, RESPONSE_TIMEOUT, &mut body).await;
-        read.map_err(|error| self.explain_after(error, || output::size(body.len() as u64)))?;
+        read.map_err(|error| self.explain_after(error, || output::format_size(body.len() as u64)))?;
         Ok(body)
     }
 
@@ -124,23 +124,25 @@ impl Client {
         self.node().parse(body).map_err(|error| self.explain(error))
     }
 
-    /// Like [`Self::body`], but for raw values, where truncation would otherwise go unnoticed.
-    pub(crate) async fn value(&self, response: Response) -> Result<Vec<u8>> {
-        self.check_end(&response)?;
-        self.body(response).await
+    /// Like [`Self::read_body`], but for raw values, where truncation would otherwise go unnoticed.
+    pub(crate) async fn read_value(&self, response: Response) -> Result<Vec<u8>> {
+        self.check_delimited(&response)?;
+        self.read_body(response).await
     }
 
     /// Streams a value to the output. On a terminal, it buffers the value and only prints it if it
     /// is text.
-    pub(crate) async fn copy(&self, mut response: Response, out: &mut Output<'_>) -> Result {
-        self.check_end(&response)?;
+    pub(crate) async fn copy_body(&self, mut response: Response, out: &mut Output<'_>) -> Result {
+        self.check_delimited(&response)?;
         if out.is_terminal() {
             let content_type = header_text(&response, CONTENT_TYPE);
-            let value = self.body(response).await?;
+            let value = self.read_body(response).await?;
             return out.text_value(&value, &content_type.unwrap_or_default());
         }
         let mut copied = 0;
-        while let Some(chunk) = self.chunk(&mut response, || output::size(copied)).await? {
+        while let Some(chunk) =
+            self.read_chunk(&mut response, || output::format_size(copied)).await?
+        {
             copied += chunk.len() as u64;
             out.raw(&chunk)?;
         }
@@ -149,7 +151,7 @@ impl Client {
 
     /// Rejects a body that has neither a length nor chunked encoding, because a dropped connection
     /// would look like its end.
-    fn check_end(&self, response: &Response) -> Result {
+    fn check_delimited(&self, response: &Response) -> Result {
         let announced = response.content_length().is_some()
             || response.headers().contains_key(TRANSFER_ENCODING);
         if announced {
@@ -186,7 +188,7 @@ impl Client {
     /// Like [`Self::explain`], while reading a body. `so_far` says how much of it has arrived.
     fn explain_after(&self, error: Error, so_far: impl FnOnce() -> String) -> CliError {
         match error {
-            Error::Cut { url, reason } => CliError::cut(url, &so_far(), reason),
+            Error::Cut { url, reason } => CliError::truncated(url, &so_far(), reason),
             _ => self.explain(error),
         }
     }
@@ -201,7 +203,7 @@ impl Client {
                 CliError::Rejected(Box::new(ErrorResponse { is_in_doubt, ..read }))
             }
             Error::Tls { ref url, error: ref cause } => {
-                let problem = trust::problem(cause, self.ca.as_deref());
+                let problem = trust::explain_tls_error(cause, self.ca.as_deref());
                 let message = format!("cannot connect securely to {url}: {problem}");
                 CliError::Transport { error: error.into(), message }
             }
@@ -293,7 +295,7 @@ mod tests {
         for (key, fails_over) in [("a", false), ("strong/a", true)] {
             let busy = Canned::new(|_| overloaded());
             let idle = Canned::new(|_| response("200 OK", "", ""));
-            let client = open(&format!("{},{}", busy.url, idle.url)).waiting(false);
+            let client = open(&format!("{},{}", busy.url, idle.url)).wait_if_busy(false);
             let put = NodeRequest::write_key(Method::PUT, "/", &Key::parse(key).unwrap());
             assert_eq!(client.send(put).await.is_ok(), fails_over, "{key}");
         }
@@ -370,14 +372,14 @@ mod tests {
         let client = node.client();
         let (text, ended) = run(Format::Text, async |out| {
             let response = client.send(NodeRequest::get("/kv/a")).await?;
-            client.copy(response, out).await
+            client.copy_body(response, out).await
         });
         let error = ended.expect_err("may be truncated");
         assert_eq!((text.as_str(), error.exit_code()), ("", 3));
         assert!(error.to_string().contains("HTTP/1.0"), "{error}");
         let (_, ended) = run(Format::Text, async |_| {
             let response = client.send(NodeRequest::get("/kv/a")).await?;
-            client.value(response).await.map(|_| ())
+            client.read_value(response).await.map(|_| ())
         });
         assert!(ended.is_err());
     }

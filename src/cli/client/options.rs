@@ -47,7 +47,7 @@ pub(crate) struct ClientOptions {
 impl ClientOptions {
     /// Returns at least one URL.
     pub(crate) fn urls(&self) -> Result<Vec<String>> {
-        let mut urls = self.listed().map(check_url).collect::<Result<Vec<_>>>()?;
+        let mut urls = self.listed_urls().map(check_url).collect::<Result<Vec<_>>>()?;
         if urls.is_empty() {
             let has_socket = access(SERVICE_SOCKET, Access::WRITE_OK).is_ok();
             urls.push(if has_socket {
@@ -64,16 +64,16 @@ impl ClientOptions {
         Ok(urls)
     }
 
-    fn listed(&self) -> impl Iterator<Item = &str> {
+    fn listed_urls(&self) -> impl Iterator<Item = &str> {
         self.url.iter().flat_map(|it| it.split(',')).map(str::trim).filter(|url| !url.is_empty())
     }
 
     /// Returns the options for a node that a browser can use too.
     pub(crate) fn for_browser(&self) -> Result<Self> {
-        if self.listed().any(|url| socket_of(url).is_some()) {
+        if self.listed_urls().any(|url| socket_of(url).is_some()) {
             return Err(CliError::usage("a browser cannot use a socket; pass the node's --url"));
         }
-        let url = self.listed().next().and(self.url.clone()).or(Some(DEFAULT_URL.to_owned()));
+        let url = self.listed_urls().next().and(self.url.clone()).or(Some(DEFAULT_URL.to_owned()));
         Ok(Self { url, ..self.clone() })
     }
 
@@ -84,7 +84,7 @@ impl ClientOptions {
         let ca = self.ca.clone().filter(|ca| has_tls && !ca.as_os_str().is_empty());
         let mut options = Options { url: Some(urls.join(",")), ca, ..Options::default() };
         let (text, file) = match (&self.token, &self.token_file) {
-            (None, None) => (variable("KVS_TOKEN"), variable("KVS_TOKEN_FILE").map(PathBuf::from)),
+            (None, None) => (env_var("KVS_TOKEN"), env_var("KVS_TOKEN_FILE").map(PathBuf::from)),
             (text, file) => (text.as_ref().map(OsString::from), file.clone()),
         };
         if let Some(text) = text {
@@ -114,7 +114,7 @@ fn check_token(text: &str) -> Result<String> {
 }
 
 /// Reads an environment variable, treating an empty one as unset.
-fn variable(name: &str) -> Option<OsString> {
+fn env_var(name: &str) -> Option<OsString> {
     std::env::var_os(name).filter(|value| !value.is_empty())
 }
 

@@ -16,7 +16,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub(crate) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
     for retry in 0..RETRIES_MAX {
         match attempt().await {
-            Err(error) if error.may_pass() || error.is_unanswered() => {}
+            Err(error) if error.is_transient() || error.is_unanswered() => {}
             ended => return ended,
         }
         tokio::time::sleep(PAUSE * 2_u32.pow(retry)).await;

@@ -10,7 +10,7 @@ use kvs_core::model::Timestamp;
 use kvs_runtime::certificate::files::read_certificates;
 
 /// Explains why the CAs in `ca`, or else the system's, could not be loaded.
-pub(super) fn unusable(error: &kvs_client::Error, ca: Option<&Path>) -> CliError {
+pub(super) fn ca_load_error(error: &kvs_client::Error, ca: Option<&Path>) -> CliError {
     let advice = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
     // This can tell what the file contains instead of a certificate.
     let fault = ca.and_then(|ca| read_certificates(ca, advice).err());
@@ -18,7 +18,7 @@ pub(super) fn unusable(error: &kvs_client::Error, ca: Option<&Path>) -> CliError
 }
 
 /// Explains a TLS failure and how to fix it.
-pub(super) fn problem(error: &Error, ca: Option<&Path>) -> String {
+pub(super) fn explain_tls_error(error: &Error, ca: Option<&Path>) -> String {
     let verdict = match error {
         Error::InvalidCertificate(verdict) => verdict,
         Error::InvalidMessage(InvalidMessage::InvalidContentType) => {
@@ -41,15 +41,15 @@ pub(super) fn problem(error: &Error, ca: Option<&Path>) -> String {
             }
         },
         Verdict::ExpiredContext { not_after, .. } => {
-            format!("its certificate expired at {}; {renew}", shown(*not_after))
+            format!("its certificate expired at {}; {renew}", format_time(*not_after))
         }
         Verdict::NotValidYetContext { not_before, .. } => format!(
             "its certificate is not valid before {}; correct this machine's clock, or {renew}",
-            shown(*not_before)
+            format_time(*not_before)
         ),
         Verdict::NotValidForNameContext { expected, presented } => {
             let asked = expected.to_str();
-            let names = names(presented);
+            let names = format_names(presented);
             format!(
                 "its certificate is for {names}, not {asked}; connect using one of those names, \
                  or issue a new certificate with `kvs cert node NAME --host {asked}`"
@@ -59,12 +59,12 @@ pub(super) fn problem(error: &Error, ca: Option<&Path>) -> String {
     }
 }
 
-fn shown(time: UnixTime) -> String {
+fn format_time(time: UnixTime) -> String {
     Timestamp::saturating(time.as_secs().saturating_mul(1_000_000)).rfc3339()
 }
 
 /// Formats certificate names, which rustls reports as `DnsName("n1")` or `IpAddress(127.0.0.1)`.
-fn names(presented: &[String]) -> String {
+fn format_names(presented: &[String]) -> String {
     let names: Vec<_> = presented.iter().map(|name| bare_name(name)).collect();
     if names.is_empty() { "no name".to_owned() } else { names.join(", ") }
 }
@@ -90,7 +90,7 @@ mod tests {
                 "not valid before 2026-01-01T00:00:00.000000Z; correct this machine's clock",
             ),
         ] {
-            let told = problem(&Error::InvalidCertificate(verdict), None);
+            let told = explain_tls_error(&Error::InvalidCertificate(verdict), None);
             assert!(told.contains(words) && told.contains("kvs cert node"), "{told}");
         }
     }

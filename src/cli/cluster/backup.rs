@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::offline::files;
 use crate::offline::identity::{new_secret, read_secret};
 use crate::output::{Counter, Output, printable};
@@ -70,7 +70,7 @@ pub(crate) async fn backup(
         vec![client.parse(&body)?]
     };
     if !list && made.iter().any(|backup| backup.unconfirmed) {
-        note(&format!("warning: {}", api::BackupBody::UNCONFIRMED));
+        notice(&format!("warning: {}", api::BackupBody::UNCONFIRMED));
     }
     if out.is_json() {
         return out.json(&body);
@@ -90,7 +90,7 @@ pub(crate) async fn backup(
 pub(crate) fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     let Restore { backup: backup_dir, data_dir, .. } = command;
     let cluster = match &command.key_file {
-        Some(file) => Some(secret(file)?.cluster_id()),
+        Some(file) => Some(read_or_create_secret(file)?.cluster_id()),
         None => None,
     };
     let counter = Counter::of("copied", "MB");
@@ -108,7 +108,7 @@ pub(crate) fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
         warn_about_deletes(backup_dir, out)?;
     }
     if backup.unconfirmed {
-        note(&format!("warning: {}", api::BackupBody::UNCONFIRMED));
+        notice(&format!("warning: {}", api::BackupBody::UNCONFIRMED));
     }
     if rustix::process::geteuid().is_root() {
         out.text_only(&format!(
@@ -133,13 +133,13 @@ fn warn_about_deletes(backup: &Path, out: &mut Output<'_>) -> Result {
         backup.display()
     );
     if out.is_json() {
-        note(&warning);
+        notice(&warning);
     }
     out.text_only(&warning)
 }
 
 /// Reads the cluster secret from `file`, generating one first if the file is missing.
-fn secret(file: &Path) -> Result<Secret> {
+fn read_or_create_secret(file: &Path) -> Result<Secret> {
     if !file.exists() {
         files::write(file, &new_secret(), false)?;
     }

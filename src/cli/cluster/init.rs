@@ -66,7 +66,7 @@ pub(crate) fn init(nodes: &[Node], hosts: &[String], dir: &Path, out: &mut Outpu
     }
     let found = Keys::read(dir)?;
     let mut keys = found.clone();
-    keys.complete(nodes, hosts, &Clock::system())?;
+    keys.create_or_renew(nodes, hosts, &Clock::system())?;
     write_files(dir, &keys.changes_since(&found))?;
     for node in nodes {
         write_host(&dir.join("hosts").join(&node.name), node, nodes, &keys)?;
@@ -88,7 +88,7 @@ fn write_host(dir: &Path, node: &Node, seeds: &[Node], keys: &Keys) -> Result {
     let _ = fs::remove_dir_all(dir.join("keys"));
     let mut files: Files = keys.certificates_for(&node.name);
     files.extend(keys.secret_file());
-    files.insert("kvs.service".into(), node.unit());
+    files.insert("kvs.service".into(), node.systemd_unit());
     files.insert("kvs.toml".into(), node.configuration(seeds));
     write_files(dir, &files.into_iter().map(|(name, text)| (name, Some(text))).collect::<Vec<_>>())
 }

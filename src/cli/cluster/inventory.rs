@@ -68,13 +68,14 @@ impl Node {
     }
 
     /// The names and addresses that its certificate needs, if clients also use `shared` ones.
-    pub(crate) fn hosts(&self, shared: &[String]) -> Vec<String> {
+    pub(crate) fn certificate_hosts(&self, shared: &[String]) -> Vec<String> {
         [&self.address, &self.private].into_iter().chain(shared).cloned().collect()
     }
 
     /// Returns its `kvs.service`.
-    pub(crate) fn unit(&self) -> String {
-        let has_name = self.hosts(&[]).iter().any(|host| host.parse::<IpAddr>().is_err());
+    pub(crate) fn systemd_unit(&self) -> String {
+        let has_name =
+            self.certificate_hosts(&[]).iter().any(|host| host.parse::<IpAddr>().is_err());
         UNIT.replace(NETWORK_OPTIONAL, if has_name { NETWORK_AWAITED } else { NETWORK_OPTIONAL })
     }
 
@@ -195,14 +196,18 @@ impl Reader {
         match *words {
             // The script reads `program` itself, because it has to find this binary first.
             [] | ["program", _] | ["program", _, _] => Ok(()),
-            ["keys", dir] => self.once("keys".into()).map(|()| self.inventory.keys = dir.into()),
-            ["login", user] => {
-                self.once("login".into()).map(|()| self.inventory.login = user.into())
+            ["keys", dir] => {
+                self.check_unique("keys".into()).map(|()| self.inventory.keys = dir.into())
             }
-            ["node", name, address] => self.node(name, address, address),
-            ["node", name, address, ssh] => self.node(name, address, ssh),
-            ["nat", name, private] => self.nat(name, private),
-            ["balancer", name] => host(name).map(|name| self.inventory.balancers.push(name)),
+            ["login", user] => {
+                self.check_unique("login".into()).map(|()| self.inventory.login = user.into())
+            }
+            ["node", name, address] => self.add_node(name, address, address),
+            ["node", name, address, ssh] => self.add_node(name, address, ssh),
+            ["nat", name, private] => self.add_nat(name, private),
+            ["balancer", name] => {
+                normalize_host(name).map(|name| self.inventory.balancers.push(name))
+            }
             ["set", key, ref value @ ..] if !value.is_empty() => self.set(key, &value.join(" ")),
             ["site", name, ..] => Err(format!(
                 "the inventory lists only members; delete this line and run: kvs site add {name}"
@@ -213,30 +218,31 @@ impl Reader {
         }
     }
 
-    fn once(&mut self, what: String) -> Result<(), String> {
+    fn check_unique(&mut self, what: String) -> Result<(), String> {
         self.seen.replace(what).map_or(Ok(()), |what| Err(format!("{what} is listed twice")))
     }
 
-    fn node(&mut self, name: &str, address: &str, ssh: &str) -> Result<(), String> {
-        let address = host(address)?;
+    fn add_node(&mut self, name: &str, address: &str, ssh: &str) -> Result<(), String> {
+        let address = normalize_host(address)?;
         let node = Node { ssh: ssh.to_owned(), ..Node::parse(&format!("{name}={address}"))? };
-        self.once(format!("the node {name}"))?;
-        self.once(format!("the address {address}"))?;
-        self.once(format!("the host {ssh}"))?;
+        self.check_unique(format!("the node {name}"))?;
+        self.check_unique(format!("the address {address}"))?;
+        self.check_unique(format!("the host {ssh}"))?;
         self.inventory.nodes.push(node);
         Ok(())
     }
 
-    fn nat(&mut self, name: &str, private: &str) -> Result<(), String> {
-        self.once(format!("nat {name}"))?;
+    fn add_nat(&mut self, name: &str, private: &str) -> Result<(), String> {
+        self.check_unique(format!("nat {name}"))?;
         let node = self.inventory.nodes.iter_mut().find(|node| node.name == name);
-        node.ok_or(format!("list the node {name} before this line"))?.private = host(private)?;
+        node.ok_or(format!("list the node {name} before this line"))?.private =
+            normalize_host(private)?;
         Ok(())
     }
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
         check_settable(key, value.trim_matches('"'))?;
-        self.once(key.to_owned())?;
+        self.check_unique(key.to_owned())?;
         self.settings.push((key.to_owned(), value.to_owned()));
         let variable = key.to_uppercase().replace('.', "__");
         let escaped = value.replace('\\', r"\\").replace('"', "\\\"");
@@ -246,7 +252,7 @@ impl Reader {
 }
 
 /// Returns a host name or an IP address in its plainest form.
-fn host(text: &str) -> Result<String, String> {
+fn normalize_host(text: &str) -> Result<String, String> {
     certificate::check_host(text).map_err(|error| error.to_string())?;
     Ok(text.parse().map_or(text.to_lowercase(), |ip: IpAddr| ip.to_string()))
 }
@@ -290,10 +296,13 @@ mod tests {
         assert_eq!(inventory.keys, Path::new("prod/keys"));
         let [a, b] = &inventory.nodes[..] else { panic!("two nodes") };
         assert_eq!((a.url().as_str(), a.ssh.as_str()), ("https://[fd00::1]:8080", "jump"));
-        assert_eq!(b.hosts(&inventory.balancers), ["b.test", "10.0.0.2", "kvs.test"]);
+        assert_eq!(b.certificate_hosts(&inventory.balancers), ["b.test", "10.0.0.2", "kvs.test"]);
         let configuration = b.configuration(&inventory.nodes);
         assert!(configuration.contains("listen = \"10.0.0.2:7947\"\nadvertise = \"b.test:7947\""));
         assert!(configuration.contains(r#"seeds = ["[fd00::1]:7946", "b.test:7946"]"#));
-        assert!(b.unit().contains(NETWORK_AWAITED) && !a.unit().contains(NETWORK_AWAITED));
+        assert!(
+            b.systemd_unit().contains(NETWORK_AWAITED)
+                && !a.systemd_unit().contains(NETWORK_AWAITED)
+        );
     }
 }

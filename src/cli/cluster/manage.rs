@@ -10,10 +10,10 @@ use serde_json::value::RawValue;
 use super::{quorum, site};
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::envelope::{or_dash, short_time};
-use crate::output::{Grid, Output, printable, short_id, size};
-use crate::words::{count, span};
+use crate::output::{Grid, Output, format_size, printable, short_id};
+use crate::words::{count, format_duration};
 use kvs_client::api::request::LeaveBody;
 use kvs_client::api::{self, Cluster, MemberBody, Sessions};
 use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
@@ -96,7 +96,7 @@ pub(crate) async fn status(client: &Client, out: &mut Output<'_>) -> Result {
 fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
     let node = &cluster.node;
     let mut counts = Vec::new();
-    let mut converged = convergence(cluster);
+    let mut converged = describe_convergence(cluster);
     for (state, name) in STATES {
         let members = cluster.members.iter().filter(|member| member.state == state);
         let names: Vec<_> = members.map(|member| member.name.as_str()).collect();
@@ -114,7 +114,7 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         ("members", format!("{}: {}", cluster.members.len(), counts.join(", "))),
         ("keys", cluster.keys.to_string()),
         ("tombstones", cluster.tombstones.to_string()),
-        ("fingerprint", short(&cluster.fingerprint)),
+        ("fingerprint", short_fingerprint(&cluster.fingerprint)),
         ("converged", converged),
     ];
     if let Some(site) = &cluster.site {
@@ -144,8 +144,8 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
     }
     lines.push(("mode", mode_name(node.mode).to_owned()));
     let mut storage = Vec::new();
-    storage.extend(node.storage.used_bytes.map(|bytes| size(bytes) + " used"));
-    storage.extend(node.storage.free_bytes.map(|bytes| size(bytes) + " free"));
+    storage.extend(node.storage.used_bytes.map(|bytes| format_size(bytes) + " used"));
+    storage.extend(node.storage.free_bytes.map(|bytes| format_size(bytes) + " free"));
     if !node.storage.writable {
         storage.push("not accepting writes".to_owned());
     }
@@ -182,11 +182,11 @@ fn site_lines(cluster: &Cluster, site: &api::OwnSite) -> Vec<(&'static str, Stri
     ]
 }
 
-fn short(fingerprint: &str) -> String {
+fn short_fingerprint(fingerprint: &str) -> String {
     fingerprint.chars().take(FINGERPRINT_CHARS_MAX).collect()
 }
 
-fn convergence(cluster: &Cluster) -> String {
+fn describe_convergence(cluster: &Cluster) -> String {
     let alive = peers(cluster).filter(|member| member.state == MemberState::Alive);
     let compared: Vec<_> = alive.collect();
     let (verdict, separator) = match cluster.converged {
@@ -212,9 +212,8 @@ fn why_not_converged(cluster: &Cluster, member: &MemberBody) -> Option<String> {
     let name = printable(&member.name);
     match (&member.fingerprint, cluster.converged) {
         (None, _) => Some(format!("{name} has not reported yet")),
-        (Some(_), None) => {
-            stale_for(cluster, member).map(|age| format!("{name} reported {} ago", span(age)))
-        }
+        (Some(_), None) => stale_for(cluster, member)
+            .map(|age| format!("{name} reported {} ago", format_duration(age))),
         (Some(theirs), _) if *theirs == cluster.fingerprint => None,
         (Some(_), _) => Some(name + " differs"),
     }
@@ -298,7 +297,7 @@ pub(crate) async fn members(client: &Client, out: &mut Output<'_>) -> Result {
         return out.json(fields.get("members").map_or("[]", |json| json.get()).as_bytes());
     }
     if cluster.site.is_some() {
-        note("this node is a site, so it knows only itself; `kvs status` shows its hub");
+        notice("this node is a site, so it knows only itself; `kvs status` shows its hub");
     }
     let wide = out.is_wide();
     let (data, skew) = if wide { ("FINGERPRINT", "CLOCK SKEW") } else { ("DATA", "SKEW") };
@@ -315,20 +314,21 @@ pub(crate) async fn members(client: &Client, out: &mut Output<'_>) -> Result {
         "UNSEEN",
         skew,
     ];
-    let grid = Grid::new(&columns).only_if(wide, &["ID", "HTTP", "GOSSIP", "PEER"]);
+    let grid = Grid::new(&columns).show_columns_if(wide, &["ID", "HTTP", "GOSSIP", "PEER"]);
     let rows: Vec<_> = cluster.members.iter().map(|m| member_row(&cluster, m, wide)).collect();
-    out.table(&mut grid.right(&["UNSEEN", "SKEW", "CLOCK SKEW"]), &rows)
+    out.table(&mut grid.right_align(&["UNSEEN", "SKEW", "CLOCK SKEW"]), &rows)
 }
 
 fn member_row(cluster: &Cluster, member: &MemberBody, wide: bool) -> Vec<String> {
-    let age =
-        stale_for(cluster, member).map(|age| format!(", {} ago", span(age))).unwrap_or_default();
+    let age = stale_for(cluster, member)
+        .map(|age| format!(", {} ago", format_duration(age)))
+        .unwrap_or_default();
     let is_local = member.id == cluster.node.member.id;
     let data = match &member.fingerprint {
         _ if is_local => "(this node)".to_owned(),
         None => "unknown".to_owned(),
         Some(theirs) if *theirs == cluster.fingerprint => format!("equal{age}"),
-        Some(theirs) if wide => format!("differs: {}{age}", short(theirs)),
+        Some(theirs) if wide => format!("differs: {}{age}", short_fingerprint(theirs)),
         Some(_) => format!("differs{age}"),
     };
     vec![
@@ -364,9 +364,9 @@ pub(crate) async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
         let wide = out.is_wide();
         let numbers = &["ROUNDS", "SENT", "RECEIVED", "RECORDS SENT", "RECORDS RECEIVED", "TIME"];
         let mut grid = Grid::new(&[&["PEER", "ID"][..], numbers, &["RESULT"]].concat())
-            .only_if(wide, &["ID", "ROUNDS", "SENT", "RECEIVED"])
-            .right(numbers)
-            .whole(&["RESULT"]);
+            .show_columns_if(wide, &["ID", "ROUNDS", "SENT", "RECEIVED"])
+            .right_align(numbers)
+            .never_truncate(&["RESULT"]);
         let rows: Vec<_> =
             peers.iter().map(|peer| session_row(peer, &members, hub.clone(), wide)).collect();
         out.table(&mut grid, &rows)?;
@@ -389,7 +389,7 @@ async fn check_is_only_member(client: &Client, out: &Output<'_>) -> Result {
     let others: Vec<_> = others.map(|it| format!("{} is {}", it.name, state_name(it))).collect();
     if others.is_empty() {
         if !out.is_json() {
-            note("there are no other members to sync with");
+            notice("there are no other members to sync with");
         }
         return Ok(());
     }
@@ -415,16 +415,16 @@ fn session_row(
         None => hub.unwrap_or_else(|| format!("..{}", short_id(&id))),
     };
     let records =
-        |n: u64, bytes| if wide { n.to_string() } else { format!("{n} ({})", size(bytes)) };
+        |n: u64, bytes| if wide { n.to_string() } else { format!("{n} ({})", format_size(bytes)) };
     vec![
         name,
         id,
         session.rounds.to_string(),
-        size(session.bytes_sent),
-        size(session.bytes_received),
+        format_size(session.bytes_sent),
+        format_size(session.bytes_received),
         records(session.records_sent, session.bytes_sent),
         records(session.records_received, session.bytes_received),
-        span(Duration::from_millis(session.duration_ms)),
+        format_duration(Duration::from_millis(session.duration_ms)),
         session.error.clone().unwrap_or_else(|| "done".to_owned()),
     ]
 }
@@ -448,7 +448,7 @@ pub(crate) async fn leave(
     out: &mut Output<'_>,
 ) -> Result {
     // Afterwards the node no longer answers.
-    let warning = quorum::warning_without(client, name).await;
+    let warning = quorum::retirement_warning(client, name).await;
     let options = json!(LeaveBody { name: name.to_owned(), force }).to_string();
     let request = NodeRequest::for_this_node(Method::POST, "/cluster/leave").body(options);
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
@@ -458,7 +458,7 @@ pub(crate) async fn leave(
         &format!("{name} left the cluster; it rejoins if it is started again"),
     )?;
     if let Some(warning) = &warning {
-        note(warning);
+        notice(warning);
     }
     if superseded > 0 {
         let writes = count(superseded, "superseded write");

@@ -99,8 +99,8 @@ pub(crate) async fn quorum(
     });
     out.table(&mut Grid::new(&["VOTER", "STATE"]), &rows.collect::<Vec<_>>())?;
     let QuorumStatus { generation, epoch, .. } = status;
-    let verdict = verdict(&status);
-    let counts = counts(&status);
+    let verdict = availability_label(&status);
+    let counts = describe_votes(&status);
     let line = format!("{verdict} ({counts}, generation {generation}, epoch {epoch})");
     out.red_if(!is_available(&status), &line)
 }
@@ -109,7 +109,7 @@ fn is_available(status: &QuorumStatus) -> bool {
     2 * status.voting() > status.voters.len() && !status.votes_lost
 }
 
-fn verdict(status: &QuorumStatus) -> &'static str {
+fn availability_label(status: &QuorumStatus) -> &'static str {
     let unfit = status.voters.iter().filter(|voter| voter.state == VoterState::Unfit).count();
     match status {
         QuorumStatus { epoch: 0, .. } => {
@@ -128,17 +128,17 @@ fn verdict(status: &QuorumStatus) -> &'static str {
     }
 }
 
-fn counts(status: &QuorumStatus) -> String {
+fn describe_votes(status: &QuorumStatus) -> String {
     format!("{} of {} voting", status.voting(), status.voters.len())
 }
 
-async fn fetch(client: &Client) -> Result<QuorumStatus> {
+async fn fetch_status(client: &Client) -> Result<QuorumStatus> {
     client.parse(&client.get("/quorum").await?)
 }
 
 /// Returns the line for `kvs status`, and whether it reports a failure.
 pub(crate) async fn summary(client: &Client) -> (String, bool) {
-    let status = match fetch(client).await {
+    let status = match fetch_status(client).await {
         Ok(status) => status,
         Err(error) if error.code() == "feature_disabled" => {
             return ("none yet; strong keys need `kvs quorum init`".to_owned(), false);
@@ -149,12 +149,15 @@ pub(crate) async fn summary(client: &Client) -> (String, bool) {
     let missing: Vec<_> = missing.map(|voter| voter.name.as_str()).collect();
     let without =
         if missing.is_empty() { String::new() } else { format!(", not {}", missing.join(", ")) };
-    (format!("{} ({}{without})", verdict(&status), counts(&status)), !is_available(&status))
+    (
+        format!("{} ({}{without})", availability_label(&status), describe_votes(&status)),
+        !is_available(&status),
+    )
 }
 
 /// Returns a warning for an operator who retires the node `name`, if that is a voter.
-pub(crate) async fn warning_without(client: &Client, name: &str) -> Option<String> {
-    let mut status = fetch(client).await.ok()?;
+pub(crate) async fn retirement_warning(client: &Client, name: &str) -> Option<String> {
+    let mut status = fetch_status(client).await.ok()?;
     status.voters.iter_mut().find(|voter| voter.name == name)?.state = VoterState::Absent;
     let outlook = match status.voting().checked_sub(status.voters.len() / 2 + 1) {
         None => "have no majority",
@@ -164,14 +167,14 @@ pub(crate) async fn warning_without(client: &Client, name: &str) -> Option<Strin
     Some(format!(
         "{name} is still one of the voters; with {}, strong keys {outlook}. Replace it with `kvs \
          quorum set`",
-        counts(&status)
+        describe_votes(&status)
     ))
 }
 
 /// Returns a reason if the strong keys work now and would stop without the node `name`. With fewer
 /// than three voters, that cannot be avoided.
 pub(crate) async fn why_needed(client: &Client, name: &str) -> Result<Option<String>> {
-    let status = match fetch(client).await {
+    let status = match fetch_status(client).await {
         Err(error) if error.code() == "feature_disabled" => return Ok(None),
         status => status?,
     };
@@ -181,7 +184,7 @@ pub(crate) async fn why_needed(client: &Client, name: &str) -> Result<Option<Str
         format!(
             "without {name}, the strong keys would have no majority ({}); start the missing \
              voter, or replace it with `kvs quorum set`",
-            counts(&status)
+            describe_votes(&status)
         )
     }))
 }

@@ -12,9 +12,9 @@ use serde_json::json;
 
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::envelope::{or_dash, short_time};
-use crate::output::{Grid, Output, printable, size};
+use crate::output::{Grid, Output, format_size, printable};
 use crate::words::count;
 use kvs_client::api::Cluster;
 use kvs_client::api::sites::{SiteBody, SiteStatus, Sites};
@@ -134,16 +134,16 @@ pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output
                     "name the site's keys with --read PREFIX, --write PREFIX or both",
                 ));
             }
-            let site = issue(client, &name, IF_NONE_MATCH, settings.into(), out).await?;
+            let site = issue_key(client, &name, IF_NONE_MATCH, settings.into(), out).await?;
             if !out.is_json() {
-                welcome(&site);
+                print_next_steps(&site);
                 warn_of_unreached(client).await;
             }
             Ok(())
         }
         SiteCommand::List { name: None } => list(client, out).await,
         SiteCommand::List { name: Some(name) } => {
-            show(client, &client.get(&format!("/sites/{name}")).await?, out)
+            print_site(client, &client.get(&format!("/sites/{name}")).await?, out)
         }
         SiteCommand::Set {
             site: Name { name },
@@ -166,9 +166,9 @@ pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output
             set(client, &name, &change, out).await
         }
         SiteCommand::Rekey(Name { name }) => {
-            issue(client, &name, IF_MATCH, SiteBody::default(), out).await?;
+            issue_key(client, &name, IF_MATCH, SiteBody::default(), out).await?;
             if !out.is_json() {
-                note(&format!(
+                notice(&format!(
                     "{name} is locked out until you restart it with the new join string"
                 ));
                 warn_of_unreached(client).await;
@@ -201,7 +201,7 @@ async fn put(
 }
 
 /// Gives a site a new key, and prints its join string.
-async fn issue(
+async fn issue_key(
     client: &Client,
     name: &str,
     condition: HeaderName,
@@ -228,18 +228,18 @@ async fn issue(
     Ok(site)
 }
 
-fn welcome(site: &SiteStatus) {
+fn print_next_steps(site: &SiteStatus) {
     let SiteStatus { name, read, write, hubs, .. } = site;
-    let read = prefixes(read);
-    let write = prefixes(write);
-    note(&format!("added {name} (read: {read}; write: {write}; hubs: {})", hubs.join(", ")));
+    let read = format_prefixes(read);
+    let write = format_prefixes(write);
+    notice(&format!("added {name} (read: {read}; write: {write}; hubs: {})", hubs.join(", ")));
     warn_of_patterns(site);
     if site.default_hubs
         && hubs.iter().all(|hub| hub.parse::<SocketAddr>().is_ok_and(|it| it.ip().is_loopback()))
     {
-        note("these hubs are loopback addresses, so a site on another machine cannot reach them");
+        notice("these hubs are loopback addresses, so a site on another machine cannot reach them");
     }
-    note("keep the join string secret. On the site, run: kvs serve --join FILE --data-dir DIR");
+    notice("keep the join string secret. On the site, run: kvs serve --join FILE --data-dir DIR");
 }
 
 /// Prints the previous settings too, because it is easy to replace a list by mistake.
@@ -261,7 +261,7 @@ async fn set(client: &Client, name: &str, change: &SiteBody, out: &mut Output<'_
     warn_of_patterns(&after);
     warn_of_unreached(client).await;
     if after.hubs != before.hubs && before.state != "connected" {
-        note(&format!(
+        notice(&format!(
             "{name} learns of this from one of its previous hubs; if it cannot reach any, give it \
              a new join string with `kvs site rekey {name}`"
         ));
@@ -272,7 +272,7 @@ async fn set(client: &Client, name: &str, change: &SiteBody, out: &mut Output<'_
 /// Such prefixes are valid, but rarely meant.
 fn warn_of_patterns(site: &SiteStatus) {
     if let Some(prefix) = site.read.iter().chain(&site.write).find(|it| it.contains(['*', ','])) {
-        note(&format!(
+        notice(&format!(
             "`{prefix}` is taken literally, as one prefix; to correct that, run `kvs site set` \
              with one --read or --write for each prefix, and no wildcard"
         ));
@@ -285,14 +285,14 @@ async fn warn_of_unreached(client: &Client) {
     let Ok(Cluster { node, members, .. }) = cluster else { return };
     for member in members.iter().filter(|it| !it.connected && it.id != node.member.id) {
         let name = &member.name;
-        note(&format!(
+        notice(&format!(
             "{name} is not connected, and goes by the old settings and join string until it syncs. If \
              the site is changed there too, one change undoes the other; `kvs site list` will say so"
         ));
     }
 }
 
-pub(super) fn prefixes(list: &[String]) -> String {
+pub(super) fn format_prefixes(list: &[String]) -> String {
     match list {
         [] => "-".to_owned(),
         _ if list.iter().any(String::is_empty) => "every key".to_owned(),
@@ -303,21 +303,21 @@ pub(super) fn prefixes(list: &[String]) -> String {
 fn setting_lines(site: &SiteStatus) -> [(&'static str, String); 4] {
     let source = if site.default_hubs { ", as the members advertise" } else { "" };
     [
-        ("read", prefixes(&site.read)),
-        ("write", prefixes(&site.write)),
+        ("read", format_prefixes(&site.read)),
+        ("write", format_prefixes(&site.write)),
         ("hubs", site.hubs.join(", ") + source),
-        ("quota", size(site.quota_bytes)),
+        ("quota", format_size(site.quota_bytes)),
     ]
 }
 
-fn synced(site: &SiteStatus) -> String {
+fn sync_label(site: &SiteStatus) -> String {
     if site.state != "connected" {
         return "-".to_owned();
     }
     String::from(if site.up_to_date { "yes" } else { "no" })
 }
 
-fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
+fn print_site(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
     let site: SiteStatus = client.parse(body)?;
     if out.is_json() {
         return out.json(body);
@@ -329,14 +329,14 @@ fn show(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
         ("health", site.health.clone()),
         ("hub", or_dash(site.hub.as_ref())),
         ("last contact", out.relative_time(&contact).unwrap_or(contact)),
-        ("synced", synced(&site)),
+        ("synced", sync_label(&site)),
         ("version", or_dash(site.software.as_ref())),
     ];
     lines.extend(setting_lines(&site));
     lines.extend([
-        ("used", size(site.used_bytes)),
-        ("deleted keys", size(site.dead_bytes)),
-        ("history", size(site.history_bytes)),
+        ("used", format_size(site.used_bytes)),
+        ("deleted keys", format_size(site.dead_bytes)),
+        ("history", format_size(site.history_bytes)),
         ("lost writes", site.lost_writes.to_string()),
     ]);
     lines.extend(problems(&site).iter().map(|problem| ("problem", problem.clone())));
@@ -352,7 +352,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
         return out.json(&body);
     }
     if sites.is_empty() {
-        note("this cluster has no sites; add one with `kvs site add`");
+        notice("this cluster has no sites; add one with `kvs site add`");
         return Ok(());
     }
     let wide = out.is_wide();
@@ -361,10 +361,10 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
     let usual = ["NAME", "STATE", "HEALTH", "HUB", "CONTACT", "SYNCED", "VERSION", "LOST"];
     let more = ["ID", "USED", "QUOTA", "READ", "WRITE"];
     let mut grid = Grid::new(&[&usual[..], &more, &["PROBLEM"]].concat())
-        .only_if(wide, &more)
-        .only_if(!problems_follow, &["PROBLEM"])
-        .right(&["LOST", "USED", "QUOTA"])
-        .whole(&["NAME", "STATE", "HEALTH", "CONTACT"]);
+        .show_columns_if(wide, &more)
+        .show_columns_if(!problems_follow, &["PROBLEM"])
+        .right_align(&["LOST", "USED", "QUOTA"])
+        .never_truncate(&["NAME", "STATE", "HEALTH", "CONTACT"]);
     out.table(&mut grid, &sites.iter().map(|site| row(site, wide)).collect::<Vec<_>>())?;
     for site in sites.iter().filter(|_| problems_follow) {
         for problem in problems(site) {
@@ -386,14 +386,14 @@ fn row(site: &SiteStatus, wide: bool) -> Vec<String> {
         site.health.clone(),
         or_dash(site.hub.as_ref()),
         short_time(&or_dash(site.last_contact_at.as_ref()), wide),
-        synced(site),
+        sync_label(site),
         or_dash(site.software.as_ref().map(|it| it.trim_start_matches("kvs "))),
         site.lost_writes.to_string(),
         site.id.to_string(),
-        size(site.used_bytes),
-        size(site.quota_bytes),
-        prefixes(&site.read),
-        prefixes(&site.write),
+        format_size(site.used_bytes),
+        format_size(site.quota_bytes),
+        format_prefixes(&site.read),
+        format_prefixes(&site.write),
         or_dash(problems(site).first()),
     ]
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::client::Client;
 use crate::error::Result;
-use crate::note;
+use crate::notice;
 use crate::output::Output;
 
 pub(crate) async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
@@ -28,7 +28,7 @@ pub(crate) async fn ui(client: &Client, out: &mut Output<'_>) -> Result {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().ok()
     };
     if browser.and_then(start).is_none() {
-        note("cannot start a browser here; open this address in one, or set BROWSER");
+        notice("cannot start a browser here; open this address in one, or set BROWSER");
     }
     Ok(())
 }

@@ -41,7 +41,7 @@ pub(crate) async fn wait(client: &Client, wait: &Wait) -> Result {
     let clock = Clock::system();
     let began = clock.instant();
     loop {
-        let checked = match obstacles(client, wait).await {
+        let checked = match unmet_conditions(client, wait).await {
             Ok(found) if found.is_empty() => return Ok(()),
             Ok(found) => CliError::Failed { code: "time_is_over", message: found.join("; ") },
             Err(error) => error,
@@ -53,7 +53,7 @@ pub(crate) async fn wait(client: &Client, wait: &Wait) -> Result {
     }
 }
 
-async fn obstacles(client: &Client, wait: &Wait) -> Result<Vec<String>> {
+async fn unmet_conditions(client: &Client, wait: &Wait) -> Result<Vec<String>> {
     let cluster: Cluster = client.parse(&client.get_from_this_node("/cluster").await?)?;
     if wait.restartable {
         Ok(Vec::from_iter(quorum::why_needed(client, &cluster.node.member.name).await?))
@@ -66,12 +66,12 @@ async fn obstacles(client: &Client, wait: &Wait) -> Result<Vec<String>> {
         if let Some(unready) = health.unready {
             return Ok(vec![unready.detail]);
         }
-        unsynced(client, &cluster, wait).await
+        unsynced_members(client, &cluster, wait).await
     }
 }
 
 /// Runs sessions, because fingerprints rarely match while clients are writing.
-async fn unsynced(client: &Client, cluster: &Cluster, wait: &Wait) -> Result<Vec<String>> {
+async fn unsynced_members(client: &Client, cluster: &Cluster, wait: &Wait) -> Result<Vec<String>> {
     let request = NodeRequest::for_this_node(Method::POST, "/cluster/sync");
     let body = client.fetch(request, wait.timeout.max(RESPONSE_TIMEOUT)).await?;
     let Sessions { peers } = client.parse(&body)?;

@@ -10,10 +10,10 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::value::to_raw_value;
 use uuid::Uuid;
 
-use super::write::{Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, send_write};
+use super::write::{Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, send_write};
 use crate::client::{Client, NodeRequest, key_path};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::Output;
 use kvs_client::api::Base64;
 use kvs_client::api::manifest::is_head;
@@ -79,7 +79,7 @@ pub(crate) struct Cas {
     #[command(flatten)]
     types: TypeOptions,
     #[command(flatten)]
-    life: Life,
+    life: TtlArg,
     #[command(flatten)]
     retry: Retry,
     #[command(flatten)]
@@ -98,7 +98,7 @@ pub(crate) async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Res
     let (swap, warning) = OwnedSwap::from_arguments(client, args, &mut io::stdin()).await?;
     swap.send(client, &key, wait, verb, out).await?;
     if let Some(warning) = warning {
-        note(&warning);
+        notice(&warning);
     }
     Ok(())
 }
@@ -177,10 +177,11 @@ impl OwnedSwap {
                 "a manifest cannot be restored or swapped; run `kvs apply` instead".into();
             return Err(CliError::Failed { code: "forbidden", message });
         }
-        let request = NodeRequest::write_key(Method::POST, &wait.on(key_path("cas", key)), key)
-            .header(CONTENT_TYPE, ContentType::json().as_str())
-            .uuid(self.0.uuid)
-            .body(self.body()?);
+        let request =
+            NodeRequest::write_key(Method::POST, &wait.append_to(key_path("cas", key)), key)
+                .header(CONTENT_TYPE, ContentType::json().as_str())
+                .uuid(self.0.uuid)
+                .body(self.body()?);
         send_write(client, request, wait, verb, out).await
     }
 }
@@ -206,7 +207,7 @@ mod tests {
             expect_exists: false,
             delete: false,
             types: TypeOptions::default(),
-            life: Life::default(),
+            life: TtlArg::default(),
             retry: Retry::default(),
             wait: WaitOption::default(),
         }
@@ -248,7 +249,7 @@ mod tests {
         let new =
             json!({"expected": expected, "data_base64": "bmV3", "content_type": "text/plain"});
         assert_eq!(body(plain), new);
-        let life = Life { ttl: TtlOption::parse("keep").ok() };
+        let life = TtlArg { ttl: TtlOption::parse("keep").ok() };
         let exists = Cas { expect_exists: true, life, retry: Retry { uuid }, ..swap() };
         let expected = json!({"exists": true});
         let new = json!({"expected": expected, "data_base64": "bmV3", "content_type": octets,

@@ -10,7 +10,7 @@ use std::process::Command;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
-use super::write::{WaitOption, send_write, type_of, with_charset};
+use super::write::{WaitOption, guess_type, send_write, with_charset};
 use crate::client::{Client, NodeRequest, content_type, header_text, key_path};
 use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
@@ -40,7 +40,7 @@ pub(crate) async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Re
     if !io::stdin().is_terminal() {
         return Err(CliError::usage("`kvs edit` needs a terminal; use `kvs put` or `kvs patch`"));
     }
-    let opened = open(client, key).await?;
+    let opened = fetch_value(client, key).await?;
     if std::str::from_utf8(&opened.value).is_err() {
         let key = quoted(key.as_str());
         let why =
@@ -79,13 +79,13 @@ pub(crate) async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Re
     })
 }
 
-async fn open(client: &Client, key: &Key) -> Result<Opened> {
+async fn fetch_value(client: &Client, key: &Key) -> Result<Opened> {
     let request = NodeRequest::get(&key_path("kv", key));
     match client.send(request).await {
         Ok(response) => {
             let tag = header_text(&response, ETAG);
             let content_type = content_type(&response);
-            Ok(Opened { value: client.value(response).await?, content_type, tag })
+            Ok(Opened { value: client.read_value(response).await?, content_type, tag })
         }
         Err(error) if error.code() == "key_not_found" => {
             Ok(Opened { value: Vec::new(), content_type: None, tag: None })
@@ -140,6 +140,6 @@ fn run_editor(file: &Path) -> Result {
 fn file_name(key: &Key, is_json: bool) -> String {
     let name = key.as_str().rsplit('/').next().unwrap_or_default();
     let name = if name.len() > NAME_BYTES_MAX { "value" } else { name };
-    let told = type_of(Path::new(name));
+    let told = guess_type(Path::new(name));
     if is_json && told.is_none() { format!("{name}.json") } else { name.to_owned() }
 }

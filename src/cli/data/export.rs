@@ -7,9 +7,9 @@ use clap::Args;
 use serde::Serialize;
 use tempfile::TempDir;
 
-use super::listing::Under;
+use super::listing::PrefixArg;
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::offline::verify;
 use crate::output::{Counter, Output, printable};
 use crate::words::count;
@@ -38,7 +38,7 @@ command exports the others, lists the problems, omits the end marker and exits w
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct Export {
     #[command(flatten)]
-    pub under: Under,
+    pub under: PrefixArg,
     /// Read from this backup, or from a stopped node's data directory, instead of a running node
     #[arg(long, value_name = "DIR")]
     pub from: Option<PathBuf>,
@@ -114,7 +114,7 @@ pub(crate) fn export_dir(
     }
     let backup = Backup::of(dir);
     if backup.as_ref().is_some_and(|backup| backup.unconfirmed) {
-        note(&format!("warning: {}", BackupBody::UNCONFIRMED));
+        notice(&format!("warning: {}", BackupBody::UNCONFIRMED));
     }
     for file in backup.map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
         problems
@@ -124,7 +124,7 @@ pub(crate) fn export_dir(
         return print(&EndLine { end: true, items }, out);
     }
     for problem in problems.iter().take(PROBLEM_LINES_MAX) {
-        note(&printable(problem));
+        notice(&printable(problem));
     }
     out.flush()?;
     let message = format!(

@@ -11,9 +11,9 @@ use super::cas::{OwnedSwap, expect_version};
 use super::write::{WaitOption, parse_id};
 use crate::client::{Client, NodeRequest, key_path};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::envelope::{or_dash, preview, preview_chars, short_time, value};
-use crate::output::{Grid, Output, size};
+use crate::output::{Grid, Output, format_size};
 use kvs_client::api::{self, RevisionBody};
 use kvs_core::model::{ContentType, Key, quoted};
 
@@ -68,23 +68,25 @@ pub(crate) struct HistoryArgs {
 pub(crate) async fn history(client: &Client, args: &HistoryArgs, out: &mut Output<'_>) -> Result {
     let key = &args.key;
     if let Some(id) = &args.get {
-        let uuid = expand(client, key, id).await?;
+        let uuid = resolve_revision_id(client, key, id).await?;
         let response = client.send(NodeRequest::get(&revision_path(key, uuid))).await?;
-        return client.copy(response, out).await;
+        return client.copy_body(response, out).await;
     }
     let query = args.limit.map(|limit| format!("?limit={}", limit.min(LIMIT_MAX)));
     let path = key_path("history", key) + &query.unwrap_or_default();
     let body = client.get(&path).await?;
     let api::History { revisions, .. } = client.parse(&body)?;
     match &args.restore {
-        Some(id) => restore(client, key, expand(client, key, id).await?, &revisions, out).await,
+        Some(id) => {
+            restore(client, key, resolve_revision_id(client, key, id).await?, &revisions, out).await
+        }
         None if out.is_json() => out.json(&body),
-        None => table(&revisions, out),
+        None => print_table(&revisions, out),
     }
 }
 
 /// Returns the full UUID of the revision with this ID, which may be shortened.
-async fn expand(client: &Client, key: &Key, id: &str) -> Result<Uuid> {
+async fn resolve_revision_id(client: &Client, key: &Key, id: &str) -> Result<Uuid> {
     if let Ok(uuid) = id.parse() {
         return Ok(uuid);
     }
@@ -105,19 +107,22 @@ fn revision_path(key: &Key, uuid: Uuid) -> String {
     format!("{}?uuid={uuid}", key_path("history", key))
 }
 
-fn table(revisions: &[RevisionBody<'_>], out: &mut Output<'_>) -> Result {
+fn print_table(revisions: &[RevisionBody<'_>], out: &mut Output<'_>) -> Result {
     if revisions.is_empty() {
-        note("this node has no history for this key");
+        notice("this node has no history for this key");
         return Ok(());
     }
     let wide = out.is_wide();
     let mut grid =
         Grid::new(&["UUID", "TIME", "OUTCOME", "SIZE", "ORIGIN", "BY", "EXPIRES", "VALUE"])
-            .only_if(wide, &["ORIGIN", "BY"])
-            .only_if(revisions.iter().any(|revision| revision.expires_at.is_some()), &["EXPIRES"])
-            .right(&["SIZE"])
-            .ids(&["UUID"])
-            .whole(&["UUID", "TIME", "EXPIRES"]);
+            .show_columns_if(wide, &["ORIGIN", "BY"])
+            .show_columns_if(
+                revisions.iter().any(|revision| revision.expires_at.is_some()),
+                &["EXPIRES"],
+            )
+            .right_align(&["SIZE"])
+            .shorten_ids(&["UUID"])
+            .never_truncate(&["UUID", "TIME", "EXPIRES"]);
     out.table(&mut grid, &revisions.iter().map(|revision| row(revision, wide)).collect::<Vec<_>>())
 }
 
@@ -133,7 +138,7 @@ fn row(revision: &RevisionBody<'_>, wide: bool) -> Vec<String> {
         revision.uuid.to_string(),
         short_time(&revision.timestamp.rfc3339(), wide),
         format!("{}{touched}", revision.outcome),
-        or_dash(revision.size.map(size)),
+        or_dash(revision.size.map(format_size)),
         revision.origin.to_string(),
         or_dash(revision.by),
         short_time(&or_dash(revision.expires_at.as_ref()), wide),
@@ -164,7 +169,7 @@ async fn restore(
     };
     let content_type = content_type
         .ok_or_else(|| client.bad_response("the revision has an invalid content type"))?;
-    let value = client.value(response).await?;
+    let value = client.read_value(response).await?;
     let swap = OwnedSwap::of_bytes(expected, &value, &content_type);
     match swap.send(client, key, WaitOption::default(), "restored", out).await {
         Err(error) if error.status() == Some(412) => Err(error.context(|error| {

@@ -137,7 +137,7 @@ impl ChildJob {
             self.reap();
             if self.guard.is_some() && self.status.is_some() && self.is_empty() {
                 let had_terminal = self.terminal_of(self.group).is_some();
-                self.dismiss_guard();
+                self.stop_guard();
                 if had_terminal && self.died_of_interrupt() && !self.interrupted {
                     // Ctrl-C only reached the group. It is also meant for a calling script, and for
                     // the strays, to which we will forward it.
@@ -146,7 +146,7 @@ impl ChildJob {
             }
             if let Some(status) = self.status
                 && self.guard.is_none()
-                && self.strays().is_empty()
+                && self.escaped_descendants().is_empty()
             {
                 let signal = status.terminating_signal();
                 let code = status.exit_status().or(signal.map(|signal| 128 + signal));
@@ -191,7 +191,7 @@ impl ChildJob {
         if self.guard.is_some() {
             let _ = kill_process_group(self.group, signal);
         }
-        for stray in self.strays() {
+        for stray in self.escaped_descendants() {
             let _ = kill_process(stray.id, signal);
         }
     }
@@ -202,7 +202,7 @@ impl ChildJob {
     }
 
     /// Returns the descendants that have left the group, for example under `timeout` or `setsid`.
-    fn strays(&self) -> Vec<Process> {
+    fn escaped_descendants(&self) -> Vec<Process> {
         let mut unrelated = self.inherited.clone();
         unrelated.extend(self.guard.as_ref().map(Pid::from_child));
         let mut found = descendants(&unrelated);
@@ -213,7 +213,7 @@ impl ChildJob {
     }
 
     /// Has the guard kill whatever is left of the group and return the terminal.
-    fn dismiss_guard(&mut self) {
+    fn stop_guard(&mut self) {
         let Some(mut guard) = self.guard.take() else { return };
         if let Some(mut pipe) = guard.stdin.take()
             && self.is_empty()
@@ -267,7 +267,7 @@ impl ChildJob {
 
 impl Drop for ChildJob {
     fn drop(&mut self) {
-        self.dismiss_guard();
+        self.stop_guard();
     }
 }
 

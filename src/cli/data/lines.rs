@@ -89,7 +89,7 @@ const MEMBERS: [(&str, &[&str]); 7] = [
 ];
 
 /// Returns the record count if `line` is an export's end marker.
-pub(super) fn end_of_export(line: &[u8]) -> Option<u64> {
+pub(super) fn parse_end_marker(line: &[u8]) -> Option<u64> {
     // This runs on every line, so avoid parsing where possible.
     if !line.trim_ascii_start().starts_with(b"{") || line.len() > END_BYTES_MAX {
         return None;
@@ -124,12 +124,15 @@ impl ImportLine {
             _ => return Err("set exactly one of data, text and data_base64".to_owned()),
         };
         let content_type = envelope.content_type.unwrap_or(default_type);
-        let lifetime = lifetime(envelope.expires_at.as_deref(), envelope.ttl)?;
+        let lifetime = parse_lifetime(envelope.expires_at.as_deref(), envelope.ttl)?;
         Ok(Self { key: envelope.key, content_type, value: value.into(), life: lifetime })
     }
 }
 
-fn lifetime(expires_at: Option<&str>, ttl: Option<&RawValue>) -> Result<ImportedLifetime, String> {
+fn parse_lifetime(
+    expires_at: Option<&str>,
+    ttl: Option<&RawValue>,
+) -> Result<ImportedLifetime, String> {
     let ttl = ttl.map(RawValue::get).filter(|text| *text != "null");
     match (expires_at, ttl) {
         (None, None) => Ok(ImportedLifetime::Endless),
@@ -235,9 +238,9 @@ mod tests {
 
     #[test]
     fn the_end_of_an_export_is_not_a_record() {
-        assert_eq!(end_of_export(br#"{"end":true,"items":7}"#), Some(7));
+        assert_eq!(parse_end_marker(br#"{"end":true,"items":7}"#), Some(7));
         for other in [r#"{"end":true}"#, r#"{"end":false,"items":7}"#, r#"{"items":7}"#] {
-            assert_eq!(end_of_export(other.as_bytes()), None);
+            assert_eq!(parse_end_marker(other.as_bytes()), None);
             let error = ImportLine::parse(other.as_bytes()).expect_err(other);
             assert!(error.contains("unknown field"), "{other}: {error}");
         }

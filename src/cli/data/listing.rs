@@ -10,12 +10,12 @@ use reqwest::header::{ACCEPT, CONTENT_TYPE};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::lines::{LINE_BYTES_MAX, end_of_export};
+use super::lines::{LINE_BYTES_MAX, parse_end_marker};
 use crate::client::{Client, NodeRequest, header_text, prefix_path, query_value};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
-use crate::output::{Counter, Grid, Output, printable, size};
+use crate::output::{Counter, Grid, Output, format_size, printable};
 use crate::words::count;
 use kvs_client::api::{Child, Envelope};
 use kvs_core::model::{Prefix, Timestamp};
@@ -28,7 +28,7 @@ const PREVIEW_CHARS_MAX: usize = 60;
 
 /// The optional prefix argument shared by the commands that list keys.
 #[derive(Debug, Args)]
-pub(crate) struct Under {
+pub(crate) struct PrefixArg {
     /// Key prefix, matched by whole segments: `app` matches `app/x` but not `apple/x`. Defaults to
     /// the root
     #[arg(default_value = "", hide_default_value = true, value_parser = Prefix::parse)]
@@ -46,7 +46,7 @@ pub(crate) struct ConsistencyOption {
 
 impl ConsistencyOption {
     /// Appends the parameter to `path`, which may already have a query string.
-    pub(crate) fn on(&self, path: String) -> String {
+    pub(crate) fn append_to(&self, path: String) -> String {
         let Some(consistency) = &self.consistency else { return path };
         let separator = if path.contains('?') { '&' } else { '?' };
         format!("{path}{separator}consistency={consistency}")
@@ -56,7 +56,7 @@ impl ConsistencyOption {
 #[derive(Debug, Args)]
 pub(crate) struct ScanArgs {
     #[command(flatten)]
-    under: Under,
+    under: PrefixArg,
     #[command(flatten)]
     consistency: ConsistencyOption,
     /// Include values (truncated in the table, complete with `-o json`)
@@ -120,7 +120,7 @@ async fn list(
     };
     if !out.is_json() {
         out.flush()?;
-        note(remark);
+        notice(remark);
     }
     Ok(())
 }
@@ -131,8 +131,9 @@ pub(crate) async fn ls(
     consistency: &ConsistencyOption,
     out: &mut Output<'_>,
 ) -> Result {
-    let path = |limit| consistency.on(format!("{}?limit={limit}", prefix_path("ls", prefix)));
-    let mut grid = Grid::new(&["NAME", "TIME", "UUID"]).whole(&["TIME", "UUID"]);
+    let path =
+        |limit| consistency.append_to(format!("{}?limit={limit}", prefix_path("ls", prefix)));
+    let mut grid = Grid::new(&["NAME", "TIME", "UUID"]).never_truncate(&["TIME", "UUID"]);
     let name = |child: &Child| child.name.clone() + if child.kind == "dir" { "/" } else { "" };
     let row = |child: &Child| {
         vec![name(child), or_dash(child.timestamp.map(Timestamp::rfc3339)), or_dash(child.uuid)]
@@ -151,15 +152,15 @@ pub(crate) async fn ls(
 pub(crate) async fn scan(client: &Client, args: &ScanArgs, out: &mut Output<'_>) -> Result {
     let values = if args.values { "&values=true" } else { "" };
     let base = prefix_path("scan", &args.under.prefix);
-    let path = |limit| args.consistency.on(format!("{base}?limit={limit}{values}"));
+    let path = |limit| args.consistency.append_to(format!("{base}?limit={limit}{values}"));
     let wide = out.is_wide();
     let new_grid = |expiring| {
         Grid::new(&["KEY", "SIZE", "TYPE", "TIME", "ORIGIN", "EXPIRES", "VALUE"])
-            .only_if(wide, &["ORIGIN"])
-            .only_if(expiring, &["EXPIRES"])
-            .only_if(args.values, &["VALUE"])
-            .right(&["SIZE"])
-            .whole(&["SIZE", "TIME"])
+            .show_columns_if(wide, &["ORIGIN"])
+            .show_columns_if(expiring, &["EXPIRES"])
+            .show_columns_if(args.values, &["VALUE"])
+            .right_align(&["SIZE"])
+            .never_truncate(&["SIZE", "TIME"])
     };
     let mut grid = new_grid(false);
     let mut expiring = false;
@@ -178,7 +179,7 @@ pub(crate) async fn scan(client: &Client, args: &ScanArgs, out: &mut Output<'_>)
 fn scan_row(item: &Envelope<'_>, wide: bool) -> Vec<String> {
     vec![
         item.key.to_string(),
-        or_dash(item.size.map(size)),
+        or_dash(item.size.map(format_size)),
         or_dash(item.content_type.as_ref()),
         short_time(&item.timestamp.rfc3339(), wide),
         item.origin.to_string(),
@@ -216,14 +217,14 @@ async fn copy_export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> 
     let mut records = 0;
     let mut end = None;
     let so_far = |records| format!("{}, so the export is incomplete", count(records, "record"));
-    while let Some(chunk) = client.chunk(&mut response, || so_far(records)).await? {
+    while let Some(chunk) = client.read_chunk(&mut response, || so_far(records)).await? {
         for piece in chunk.split_inclusive(|&b| b == b'\n') {
             line.extend_from_slice(piece);
             if piece.ends_with(b"\n") {
                 if end.is_some() {
                     return Err(client.bad_response("found data after the end marker"));
                 }
-                end = end_of_export(&line);
+                end = parse_end_marker(&line);
                 records += u64::from(end.is_none());
                 out.raw(&line)?;
                 line.clear();
@@ -241,7 +242,7 @@ async fn copy_export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> 
         None if line.is_empty() => "the end marker is missing".to_owned(),
         None => "the last line is truncated".to_owned(),
     };
-    Err(CliError::cut(client.url().to_owned(), &so_far(records), reason))
+    Err(CliError::truncated(client.url().to_owned(), &so_far(records), reason))
 }
 
 #[cfg(test)]
@@ -296,7 +297,7 @@ mod tests {
 
     fn args(limit: Option<u64>) -> ScanArgs {
         ScanArgs {
-            under: Under { prefix: Prefix::parse("app").unwrap() },
+            under: PrefixArg { prefix: Prefix::parse("app").unwrap() },
             values: true,
             limit,
             consistency: ConsistencyOption::default(),

@@ -12,7 +12,7 @@ use tokio::time::{timeout, timeout_at};
 use super::job::{ChildJob, die_of_interrupt};
 use crate::client::Client;
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::Format;
 use crate::words::parse_duration;
 use kvs_client::{Code, Error, Lock as Lease};
@@ -77,10 +77,12 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 }
 
 pub(crate) async fn lock(client: &Client, args: &Lock, format: Format) -> Result {
-    let lease = take(client, args).await?;
+    let lease = acquire(client, args).await?;
     let key = args.key.as_str();
     if !args.key.is_strong() {
-        note(&format!("one node decides the lock {key}; for the whole cluster, use strong/{key}"));
+        notice(&format!(
+            "one node decides the lock {key}; for the whole cluster, use strong/{key}"
+        ));
     }
     let timestamp = lease.token().to_string();
     let env = [("KVS_LOCK_KEY", key), ("KVS_LOCK_TIMESTAMP", &timestamp)];
@@ -116,7 +118,7 @@ pub(crate) async fn lock(client: &Client, args: &Lock, format: Format) -> Result
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
-async fn take(client: &Client, args: &Lock) -> Result<Lease> {
+async fn acquire(client: &Client, args: &Lock) -> Result<Lease> {
     let taken = client.nodes.lock(&args.key, args.ttl, args.wait.unwrap_or(Duration::MAX)).await;
     let lease = taken.map_err(|error| client.explain(error))?;
     lease.ok_or_else(|| CliError::timed_out(&format!("the lock {}", args.key)))
@@ -142,7 +144,7 @@ async fn release(client: &Client, lease: Lease, ttl: Duration) -> Result<(), Str
     let Err(error) = lease.try_release().await else { return Ok(()) };
     if error.code() != Some(Code::PreconditionFailed) {
         let (left, error) = (duration::format(ttl), client.explain(error));
-        note(&format!("cannot release the lock, which expires within {left}: {error}"));
+        notice(&format!("cannot release the lock, which expires within {left}: {error}"));
         return Ok(());
     }
     // It does no harm if the lease ran out while we were releasing it.
@@ -200,7 +202,7 @@ mod tests {
             Vec::new()
         });
         let args = args(600, None);
-        let lease = take(&node.client(), &args).await.unwrap();
+        let lease = acquire(&node.client(), &args).await.unwrap();
         assert!(lease.expires_at() <= *applied.get().unwrap() + args.ttl);
     }
 
@@ -213,7 +215,7 @@ mod tests {
             _ => response("412 Precondition Failed", "", &conflict("null")),
         });
         let client = node.client();
-        let lease = take(&client, &args(36_000, None)).await.unwrap();
+        let lease = acquire(&client, &args(36_000, None)).await.unwrap();
         lease.renew_now();
         timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
         assert!(explain_loss(&client, lease.why_lost().unwrap()).contains("it expired"));
@@ -240,7 +242,7 @@ mod tests {
             if is_lost { Vec::new() } else { response("200 OK", "", &envelope(&stored)) }
         });
         let lease =
-            take(&node.client(), &args(36_000, Some(Duration::from_secs(60)))).await.unwrap();
+            acquire(&node.client(), &args(36_000, Some(Duration::from_secs(60)))).await.unwrap();
         ORIGIN.clone_into(&mut current.lock());
         lease.renew_now();
         timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
@@ -256,7 +258,7 @@ mod tests {
             3 => response("401 Unauthorized", "", &problem("unauthenticated", "no", "")),
             _ => response("412 Precondition Failed", "", &conflict("null")),
         });
-        let lease = take(&node.client(), &args(36_000, None)).await.unwrap();
+        let lease = acquire(&node.client(), &args(36_000, None)).await.unwrap();
         lease.renew_now();
         timeout(Duration::from_secs(300), until_lost(&lease)).await.unwrap();
         assert_eq!(lease.why_lost().unwrap().code(), Some(Code::PreconditionFailed));
@@ -266,7 +268,7 @@ mod tests {
     async fn a_local_lock_never_fails_over() {
         let other = Canned::new(|_| written());
         let client = open(&format!("http://127.0.0.1:1,{}", other.url));
-        assert_eq!(take(&client, &args(600, None)).await.err().unwrap().code(), "unreachable");
+        assert_eq!(acquire(&client, &args(600, None)).await.err().unwrap().code(), "unreachable");
         assert!(other.requests().is_empty());
     }
 
@@ -277,15 +279,17 @@ mod tests {
             Canned::new(
                 |request| if request.line.contains("wait=") { overloaded() } else { written() },
             );
-        assert!(take(&full.client(), &args).await.is_ok());
+        assert!(acquire(&full.client(), &args).await.is_ok());
         let busy = Canned::new(|_| overloaded()).client();
-        assert_eq!(take(&busy, &args).await.err().unwrap().code(), "overloaded");
+        assert_eq!(acquire(&busy, &args).await.err().unwrap().code(), "overloaded");
     }
 
     #[tokio::test]
     async fn immediate_rejections_are_retried_with_a_pause() {
         let node = Canned::new(|_| response("412 Precondition Failed", "", &conflict("null")));
-        assert!(take(&node.client(), &args(15, Some(Duration::from_millis(200)))).await.is_err());
+        assert!(
+            acquire(&node.client(), &args(15, Some(Duration::from_millis(200)))).await.is_err()
+        );
         assert!(node.requests().len() <= 4);
     }
 }

@@ -10,13 +10,13 @@ use reqwest::Method;
 use uuid::Uuid;
 
 use super::cas::{OwnedSwap, expect_version};
-use super::listing::{PAGE_ITEMS_MAX, RawPage, Under};
-use super::write::{Life, TtlOption, WaitOption, parse_uuid, read_value, with_charset};
+use super::listing::{PAGE_ITEMS_MAX, PrefixArg, RawPage};
+use super::write::{TtlArg, TtlOption, WaitOption, parse_uuid, read_value, with_charset};
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path, prefix_path, query_value};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
-use crate::output::{Grid, Output, size};
+use crate::output::{Grid, Output, format_size};
 use kvs_client::api::manifest::is_head;
 use kvs_client::api::{Envelope, SupersededItem};
 use kvs_core::model::{ContentType, Key, Prefix, quoted};
@@ -55,7 +55,7 @@ oldest reports are dropped once they exceed `storage.superseded_bytes_max`.";
 #[command(after_help = AFTER_HELP)]
 pub(crate) struct SupersededArgs {
     #[command(flatten)]
-    under: Under,
+    under: PrefixArg,
     /// List at most N writes
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
@@ -75,7 +75,8 @@ pub(crate) struct SupersededArgs {
     #[arg(long, value_name = "WHICH", requires = "resolve", conflicts_with = "keep")]
     get: Option<ConflictSide>,
     /// Value to store: `lost`, `winner`, `@FILE` to read a file, or `-` to read standard input
-    #[arg(long, value_name = "lost|winner|@FILE|-", requires = "resolve", value_parser = keep)]
+    #[arg(long, value_name = "lost|winner|@FILE|-", requires = "resolve")]
+    #[arg(value_parser = parse_keep)]
     keep: Option<Keep>,
     /// Remove the lost-write report and leave the key as it is
     #[arg(long, requires = "resolve", conflicts_with_all = ["get", "keep"])]
@@ -87,7 +88,7 @@ pub(crate) struct SupersededArgs {
     #[arg(long, requires = "keep", conflicts_with = "expect_uuid")]
     expect_absent: bool,
     #[command(flatten)]
-    life: Life,
+    life: TtlArg,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -103,7 +104,7 @@ enum Keep {
     Value(OsString),
 }
 
-fn keep(text: &str) -> Result<Keep, String> {
+fn parse_keep(text: &str) -> Result<Keep, String> {
     match text {
         "lost" => Ok(Keep::Side(ConflictSide::Lost)),
         "winner" => Ok(Keep::Side(ConflictSide::Winner)),
@@ -145,7 +146,7 @@ async fn value_of(
         (None, ConflictSide::Winner) => {
             let request = NodeRequest::get(&key_path("kv", key)).if_uuid(Some(write.uuid));
             let response = client.send(request).await;
-            client.value(response.map_err(|error| explain_conflict(key, error))?).await?
+            client.read_value(response.map_err(|error| explain_conflict(key, error))?).await?
         }
     };
     Ok((bytes, write.media_type().unwrap_or_else(ContentType::octet_stream)))
@@ -162,7 +163,7 @@ pub(crate) async fn superseded(
     if args.life.ttl.is_some() && args.keep.is_none() {
         return Err(CliError::usage("--ttl requires --keep"));
     }
-    let json = find(client, key, args.lost).await?;
+    let json = find_report(client, key, args.lost).await?;
     let report: SupersededItem<'_> = client.parse(&json)?;
     match (args.get, &args.keep) {
         (Some(side), _) => {
@@ -175,10 +176,10 @@ pub(crate) async fn superseded(
         }
         (None, Some(_)) if report.unverified => Err(CliError::Failed {
             code: "unverified",
-            message: format!("nothing was written: {}", distrust(&report)),
+            message: format!("nothing was written: {}", unverified_warning(&report)),
         }),
         (None, Some(keep)) => {
-            let swap = resolution(client, key, &report, keep, &args).await?;
+            let swap = resolving_swap(client, key, &report, keep, &args).await?;
             let sent = swap.send(client, key, WaitOption::default(), "resolved", out).await;
             sent.map_err(|error| explain_conflict(key, error))?;
             dismiss(client, &report).await.map(drop).map_err(|error| {
@@ -192,11 +193,11 @@ pub(crate) async fn superseded(
             out.json_or_text(dismiss(client, &report).await?, &text)
         }
         (None, None) if out.is_json() => out.json(&json),
-        (None, None) => show(client, key, &report, out).await,
+        (None, None) => print_report(client, key, &report, out).await,
     }
 }
 
-fn distrust(report: &SupersededItem<'_>) -> String {
+fn unverified_warning(report: &SupersededItem<'_>) -> String {
     format!(
         "site {} may not write {}, so this report could be forged. Read the value with --get lost, \
          store it with `kvs put` if you trust it, and remove the report with --dismiss",
@@ -249,10 +250,10 @@ async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> R
         ["KEY", "SITE", "LOST", "MERGED", "CAUSAL", "SIZE", "TXN", "WINNER", "WON BY", "VALUE"];
     let new_grid = |has_sites| {
         Grid::new(&columns)
-            .only_if(has_sites, &["SITE"])
-            .only_if(wide, &["TXN", "WINNER", "WON BY"])
-            .right(&["SIZE"])
-            .whole(&["LOST", "MERGED"])
+            .show_columns_if(has_sites, &["SITE"])
+            .show_columns_if(wide, &["TXN", "WINNER", "WON BY"])
+            .right_align(&["SIZE"])
+            .never_truncate(&["LOST", "MERGED"])
     };
     let mut grid = new_grid(false);
     let mut has_sites = false;
@@ -270,7 +271,7 @@ async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> R
             } else {
                 ""
             };
-            note(&format!("{held}{dropped}"));
+            notice(&format!("{held}{dropped}"));
         }
         if page.items.is_empty() {
             Ok(())
@@ -281,7 +282,7 @@ async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> R
         }
     });
     if listed.await? == 0 && !out.is_json() {
-        note("this node has no superseded writes under this prefix");
+        notice("this node has no superseded writes under this prefix");
     }
     Ok(())
 }
@@ -294,7 +295,7 @@ fn row(item: SupersededItem<'_>, wide: bool) -> Vec<String> {
         lost.uuid.to_string(),
         short_time(&at, wide),
         causal.into(),
-        or_dash(lost.size.map(size)),
+        or_dash(lost.size.map(format_size)),
         or_dash(txn),
         or_dash(winner.as_ref().map(|winner| winner.uuid)),
         or_dash(winner.as_ref().map(|winner| winner.origin)),
@@ -303,7 +304,7 @@ fn row(item: SupersededItem<'_>, wide: bool) -> Vec<String> {
 }
 
 /// Returns the JSON of the report for the lost write `uuid`, or of the latest report for `key`.
-async fn find(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>> {
+async fn find_report(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>> {
     // The prefix `a/b` does not match the key `a/b`, so search its parent.
     let parent = key.as_str().rsplit_once('/').map_or("", |(parent, _)| parent);
     let prefix = Prefix::parse(parent).unwrap_or_else(|_| Prefix::all());
@@ -333,7 +334,7 @@ async fn find(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>>
 }
 
 /// Prints both writes, and the current version if the key has changed since the merge.
-async fn show(
+async fn print_report(
     client: &Client,
     key: &Key,
     report: &SupersededItem<'_>,
@@ -354,7 +355,7 @@ async fn show(
             uuid,
             time,
             write.origin.to_string(),
-            or_dash(write.size.map(size)),
+            or_dash(write.size.map(format_size)),
             value,
         ]
     };
@@ -373,22 +374,25 @@ async fn show(
         }
     };
     let grid = Grid::new(&["WHICH", "UUID", "TIME", "ORIGIN", "SIZE", "VALUE"]);
-    out.table(&mut grid.right(&["SIZE"]).whole(&["UUID"]).ids(&["ORIGIN"]), &rows)?;
+    out.table(
+        &mut grid.right_align(&["SIZE"]).never_truncate(&["UUID"]).shorten_ids(&["ORIGIN"]),
+        &rows,
+    )?;
     out.flush()?;
     if report.unverified {
-        note(&distrust(report));
+        notice(&unverified_warning(report));
         return Ok(());
     }
     if let Some(site) = &report.site {
-        note(&format!("site {site} reported this lost write"));
+        notice(&format!("site {site} reported this lost write"));
     }
     if is_head(key) {
-        note(
+        notice(
             "a manifest cannot be restored; run `kvs apply` again, and remove the report with --dismiss",
         );
         return Ok(());
     }
-    note(&format!(
+    notice(&format!(
         "to resolve, run: kvs superseded --resolve {} --keep lost{expect} (or keep `winner` \
          or `@FILE`, or --dismiss); use --get lost or --get winner to see a full value",
         quoted(key.as_str())
@@ -397,7 +401,7 @@ async fn show(
 }
 
 /// Builds the swap that writes the value chosen with `--keep`.
-async fn resolution(
+async fn resolving_swap(
     client: &Client,
     key: &Key,
     report: &SupersededItem<'_>,
@@ -429,9 +433,9 @@ async fn resolution(
             // A manual merge most likely has the same type as its inputs.
             let inputs = [&report.lost].into_iter().chain(&report.winner);
             let inherited =
-                inputs.filter_map(Envelope::media_type).find(|input| value.can_keep(input));
-            let content_type =
-                inherited.map_or_else(|| value.own_type(), |kept| with_charset(kept, &value.bytes));
+                inputs.filter_map(Envelope::media_type).find(|input| value.can_keep_type(input));
+            let content_type = inherited
+                .map_or_else(|| value.default_type(), |kept| with_charset(kept, &value.bytes));
             Ok(OwnedSwap::of_bytes(expected, &value.bytes, &content_type).with_ttl(ttl))
         }
     }
@@ -532,7 +536,7 @@ mod tests {
 
     fn args() -> SupersededArgs {
         SupersededArgs {
-            under: Under { prefix: Prefix::parse("a").unwrap() },
+            under: PrefixArg { prefix: Prefix::parse("a").unwrap() },
             limit: None,
             resolve: None,
             lost: None,
@@ -541,7 +545,7 @@ mod tests {
             dismiss: false,
             expect_uuid: None,
             expect_absent: false,
-            life: Life::default(),
+            life: TtlArg::default(),
         }
     }
 
@@ -554,7 +558,7 @@ mod tests {
     }
 
     fn kept(node: &Canned, what: &str) -> (String, Result) {
-        ran(node, SupersededArgs { keep: keep(what).ok(), ..resolving() }, Format::Text)
+        ran(node, SupersededArgs { keep: parse_keep(what).ok(), ..resolving() }, Format::Text)
     }
 
     fn swaps(node: &Canned) -> Vec<Value> {
@@ -568,7 +572,7 @@ mod tests {
         let own = node(&value("1"), &value("2"), Some(WINNER), "503 Service Unavailable");
         let other = Canned::new(|_| response("200 OK", "", &version("a/b c", "")));
         let client = open(&format!("{},{}", own.url, other.url));
-        let args = SupersededArgs { keep: keep("lost").ok(), ..resolving() };
+        let args = SupersededArgs { keep: parse_keep("lost").ok(), ..resolving() };
         let (_, ended) = run(Format::Text, async |out| superseded(&client, args, out).await);
         assert!(other.requests().is_empty(), "{:?}", other.requests());
         assert_eq!(ended.unwrap_err().status(), Some(503));
@@ -641,9 +645,9 @@ mod tests {
         std::fs::write(&file, "[1,2]").unwrap();
         assert!(kept(&node, &format!("@{}", file.display())).1.is_ok());
         let later = SupersededArgs {
-            keep: keep("lost").ok(),
+            keep: parse_keep("lost").ok(),
             expect_uuid: LATER.parse().ok(),
-            life: Life { ttl: TtlOption::parse("1h").ok() },
+            life: TtlArg { ttl: TtlOption::parse("1h").ok() },
             ..resolving()
         };
         assert!(ran(&node, later, Format::Text).1.is_ok());
@@ -692,7 +696,8 @@ mod tests {
             ("", 1, "precondition_failed")
         );
         assert!(error.to_string().contains("--expect-uuid"), "{error}");
-        let ttl = SupersededArgs { life: Life { ttl: TtlOption::parse("1h").ok() }, ..resolving() };
+        let ttl =
+            SupersededArgs { life: TtlArg { ttl: TtlOption::parse("1h").ok() }, ..resolving() };
         assert_eq!(ran(&node, ttl, Format::Text).1.map_err(|e| e.exit_code()), Err(2));
     }
 

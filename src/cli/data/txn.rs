@@ -17,7 +17,7 @@ use uuid::Uuid;
 use super::write::{WaitOption, read_all};
 use crate::client::{Client, NodeRequest};
 use crate::error::{CliError, Result};
-use crate::output::envelope::{EnvelopeExt, Keyed, or_dash, start};
+use crate::output::envelope::{EnvelopeExt, Keyed, abbreviate, or_dash};
 use crate::output::{Grid, Output, printable};
 use kvs_client::api::{TxnOutcome, TxnResult};
 use kvs_core::model::{ContentType, Key, Timestamp, json};
@@ -63,7 +63,7 @@ pub(crate) async fn txn(
     let text = read(from)?;
     // If this does not parse, the node rejects it and says why.
     let file: TxnFile = serde_json::from_slice(&text).unwrap_or_default();
-    let request = NodeRequest::write(Method::POST, &wait.on("/txn".to_owned()))
+    let request = NodeRequest::write(Method::POST, &wait.append_to("/txn".to_owned()))
         .header(CONTENT_TYPE, ContentType::json().as_str())
         .uuid(file.uuid)
         .body(text);
@@ -72,7 +72,7 @@ pub(crate) async fn txn(
     if out.is_json() {
         return out.json(&body);
     }
-    out.line(&verdict(&file, &outcome))?;
+    out.line(&describe_outcome(&file, &outcome))?;
     if outcome.results.is_empty() {
         return Ok(());
     }
@@ -81,13 +81,13 @@ pub(crate) async fn txn(
     let results = outcome.results.iter().enumerate();
     let rows: Vec<_> = results.map(|(index, done)| row(done, requested_key(index))).collect();
     let mut grid = Grid::new(&["OPERATION", "KEY", "UUID", "TIMESTAMP", "EXPIRES", "RESULT"])
-        .only_if(outcome.results.iter().any(expires), &["EXPIRES"])
-        .right(&["TIMESTAMP"])
-        .whole(&["UUID", "TIMESTAMP"]);
+        .show_columns_if(outcome.results.iter().any(has_expiry), &["EXPIRES"])
+        .right_align(&["TIMESTAMP"])
+        .never_truncate(&["UUID", "TIMESTAMP"]);
     out.table(&mut grid, &rows)
 }
 
-fn expires(done: &TxnResult<'_>) -> bool {
+fn has_expiry(done: &TxnResult<'_>) -> bool {
     match done {
         TxnResult::Get(Some(read)) => read.expiry().is_some(),
         _ => false,
@@ -120,7 +120,7 @@ struct TxnFile {
 }
 
 /// Describes which branch ran and why.
-fn verdict(file: &TxnFile, outcome: &TxnOutcome<'_>) -> String {
+fn describe_outcome(file: &TxnFile, outcome: &TxnOutcome<'_>) -> String {
     let all = file.compare.len();
     if outcome.succeeded {
         return match all {
@@ -155,7 +155,7 @@ fn row(done: &TxnResult<'_>, requested_key: Option<&str>) -> Vec<String> {
         }
         TxnResult::Patch { key, uuid, timestamp, data, .. } => {
             let value = data.as_deref().map_or("patched", RawValue::get);
-            versioned("patch", key, uuid, timestamp, "", &start(value, PREVIEW_CHARS_MAX))
+            versioned("patch", key, uuid, timestamp, "", &abbreviate(value, PREVIEW_CHARS_MAX))
         }
         TxnResult::Get(Some(read)) => {
             let expires = or_dash(read.expiry());

@@ -12,14 +12,14 @@ use uuid::Uuid;
 
 use super::listing::ConsistencyOption;
 use super::write::{
-    Life, Retry, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
+    Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
     send_write,
 };
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
 use crate::error::{CliError, Result};
 use crate::output::Output;
 use crate::words::{count, parse_duration};
-use crate::{note, report};
+use crate::{notice, print_error};
 use kvs_client::api::{Envelope, Erased, Written};
 use kvs_core::model::{Key, Prefix, duration, json};
 
@@ -55,7 +55,7 @@ pub(crate) struct Put {
     #[command(flatten)]
     types: TypeOptions,
     #[command(flatten)]
-    life: Life,
+    life: TtlArg,
     #[command(flatten)]
     retry: Retry,
     #[command(flatten)]
@@ -99,7 +99,7 @@ async fn for_each_key(
         match action(key, out).await {
             Err(error) if keys.len() > 1 && error.code() == "key_not_found" => {
                 out.flush()?;
-                report(&error, out.format());
+                print_error(&error, out.format());
                 outcome = Err(CliError::Exit(error.exit_code()));
             }
             done => done?,
@@ -131,13 +131,13 @@ async fn get(
     out: &mut Output<'_>,
 ) -> Result {
     let query = if out.is_json() { "?format=envelope" } else { "" };
-    let path = consistency.on(wait.on(key_path("kv", key) + query));
+    let path = consistency.append_to(wait.append_to(key_path("kv", key) + query));
     let request = NodeRequest::get(&path);
     let response = client.send_within(request, wait.timeout()).await?;
     if !out.is_json() {
-        return client.copy(response, out).await;
+        return client.copy_body(response, out).await;
     }
-    let body = client.body(response).await?;
+    let body = client.read_body(response).await?;
     client.parse::<Envelope<'_>>(&body)?;
     out.json(&body)
 }
@@ -147,7 +147,7 @@ pub(crate) async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Res
     let (content_type, warning) =
         value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
     let path = key_path("kv", &args.key) + &args.life.ttl.map(TtlOption::query).unwrap_or_default();
-    let mut request = NodeRequest::write_key(Method::PUT, &args.wait.on(path), &args.key)
+    let mut request = NodeRequest::write_key(Method::PUT, &args.wait.append_to(path), &args.key)
         .header(CONTENT_TYPE, content_type.as_str());
     if args.if_absent {
         request = request.header(IF_NONE_MATCH, "*");
@@ -155,28 +155,28 @@ pub(crate) async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Res
     let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
     send_write(client, request.body(value.bytes), args.wait, "put", out).await?;
     if let Some(warning) = warning {
-        note(&warning);
+        notice(&warning);
     }
     Ok(())
 }
 
 pub(crate) async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
     if args.keys.is_empty() {
-        return del_below(client, args, out).await;
+        return del_prefix(client, args, out).await;
     }
     if args.keys.len() > 1 && args.if_uuid.is_some() {
         return Err(CliError::usage("--if-uuid can only be used with a single key"));
     }
     for_each_key(&args.keys, out, async |key, out| {
         let request =
-            NodeRequest::write_key(Method::DELETE, &args.wait.on(key_path("kv", key)), key);
+            NodeRequest::write_key(Method::DELETE, &args.wait.append_to(key_path("kv", key)), key);
         let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
         send_write(client, request, args.wait, "deleted", out).await
     })
     .await
 }
 
-async fn del_below(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
+async fn del_prefix(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
     let path = prefix_path("scan", args.prefix.as_ref().unwrap_or(&Prefix::all()));
     if !args.all && args.prefix.as_ref().is_some_and(|prefix| prefix.as_str().is_empty()) {
         return Err(CliError::usage("this would delete every key; add --all to confirm"));
@@ -231,7 +231,7 @@ pub(crate) async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>
     let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
     let describe = |written: &Written<'_>| {
         let numbers = counters.iter().filter_map(|path| {
-            let number = select(written.data.as_deref()?, path)?;
+            let number = select_pointer(written.data.as_deref()?, path)?;
             Some(format!("  {}={number}", if path.is_empty() { "value" } else { path }))
         });
         format!("patched {}{}", written.key, numbers.collect::<String>())
@@ -245,12 +245,12 @@ fn incremented_paths(body: &[u8]) -> Vec<String> {
 }
 
 fn incremented_path(operation: &RawValue) -> Option<String> {
-    let field = |name| serde_json::from_str::<String>(select(operation, name)?.get()).ok();
+    let field = |name| serde_json::from_str::<String>(select_pointer(operation, name)?.get()).ok();
     if field("/op")? == "increment" { field("/path") } else { None }
 }
 
 /// Follows a JSON Pointer without parsing numbers, which can be of any size.
-fn select<'a>(json: &'a RawValue, pointer: &str) -> Option<&'a RawValue> {
+fn select_pointer<'a>(json: &'a RawValue, pointer: &str) -> Option<&'a RawValue> {
     pointer.split('/').skip(1).try_fold(json, |json, step| {
         if let Ok(items) = serde_json::from_str::<Vec<&RawValue>>(json.get()) {
             return items.get(step.parse::<usize>().ok()?).copied();
@@ -297,7 +297,7 @@ fn parse_ttl(text: &str) -> Result<String, String> {
 
 pub(crate) async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
     let path = key_path("touch", &args.key) + "?ttl=" + &args.ttl;
-    let request = NodeRequest::write_key(Method::POST, &args.wait.on(path), &args.key);
+    let request = NodeRequest::write_key(Method::POST, &args.wait.append_to(path), &args.key);
     let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
     send_write(client, request, args.wait, "touched", out).await
 }
@@ -326,7 +326,7 @@ mod tests {
             if_uuid,
             if_absent: if_uuid.is_none(),
             types: TypeOptions::default(),
-            life: Life::default(),
+            life: TtlArg::default(),
             retry: Retry::default(),
             wait: WaitOption::default(),
         };
@@ -363,7 +363,7 @@ mod tests {
             if_uuid: None,
             if_absent: false,
             types: TypeOptions::default(),
-            life: Life { ttl: TtlOption::parse("15m").ok() },
+            life: TtlArg { ttl: TtlOption::parse("15m").ok() },
             retry: retry(),
             wait: WaitOption::default(),
         };
@@ -450,7 +450,7 @@ mod tests {
                     json,
                     content_type: content_type.map(|text| ContentType::parse(text).unwrap()),
                 },
-                life: Life::default(),
+                life: TtlArg::default(),
                 retry: Retry::default(),
                 wait: WaitOption::default(),
             };

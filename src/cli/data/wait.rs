@@ -52,14 +52,14 @@ pub(crate) async fn wait(client: &Client, args: &WaitFor) -> Result {
     let clock = Clock::system();
     let began = clock.instant();
     // A retry by the client would ask the node to wait for the whole time again.
-    let client = client.waiting(false);
+    let client = client.wait_if_busy(false);
     let left = || args.most.map_or(WAIT_MAX, |most| most.saturating_sub(clock.instant() - began));
     let mut unmet = false;
     loop {
         // A node limits waiting requests, so only ask to wait if that is known to be necessary.
         let wait = WaitOption { wait: unmet.then(|| left().min(WAIT_MAX)) };
         unmet = false;
-        let mut request = NodeRequest::head(&wait.on(key_path("kv", &args.key)));
+        let mut request = NodeRequest::head(&wait.append_to(key_path("kv", &args.key)));
         if let Some(known) = &known {
             request = request.header(IF_NONE_MATCH, known);
         }
@@ -71,7 +71,7 @@ pub(crate) async fn wait(client: &Client, args: &WaitFor) -> Result {
                 (pause, CliError::timed_out(&format!("key {} to {goal}", args.key)))
             }
             // The node may be busy or restarting.
-            Err(error) if error.may_pass() || error.is_unanswered() => (5 * PAUSE, error),
+            Err(error) if error.is_transient() || error.is_unanswered() => (5 * PAUSE, error),
             Err(error) => return Err(error),
             Ok(_) => return Ok(()),
         };

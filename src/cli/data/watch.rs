@@ -46,12 +46,18 @@ pub(crate) async fn watch(
     let mut events = started.map_err(|error| client.explain(error))?;
     loop {
         let event = events.next().await.map_err(|error| client.explain(error))?;
-        show(client, &event.name, &event.data, &event.id, out)?;
+        print_event(client, &event.name, &event.data, &event.id, out)?;
         out.flush()?;
     }
 }
 
-fn show(client: &Client, event: &str, data: &str, position: &str, out: &mut Output<'_>) -> Result {
+fn print_event(
+    client: &Client,
+    event: &str,
+    data: &str,
+    position: &str,
+    out: &mut Output<'_>,
+) -> Result {
     if out.is_json() {
         let data: &RawValue = client.parse(data.as_bytes())?;
         let line = serde_json::to_vec(&EventLine { event, position, data });

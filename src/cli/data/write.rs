@@ -24,7 +24,7 @@ pub(crate) const VALUE_BYTES_MAX: usize = 16 << 20;
 
 /// The `--ttl` option.
 #[derive(Debug, Default, Args)]
-pub(crate) struct Life {
+pub(crate) struct TtlArg {
     /// Expire the value after this long, e.g. `250ms`, `90s`, `1h30m` or `30d` (plain numbers
     /// are seconds). Use `keep` to retain the current expiry. By default the value never expires
     #[arg(long, value_name = "DURATION|keep", value_parser = TtlOption::parse)]
@@ -94,7 +94,7 @@ impl TypeOptions {
 
 /// Fails, with the file and the line, if a file is named like JSON but is not JSON.
 pub(crate) fn check_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
-    if !type_of(path).is_some_and(|it| it.is_json()) {
+    if !guess_type(path).is_some_and(|it| it.is_json()) {
         return Ok(());
     }
     // Visual Studio writes a byte-order mark, and RFC 8259 lets parsers skip it.
@@ -140,13 +140,14 @@ pub(crate) fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Resul
     })?;
     let what = format!("the value in {}", path.display());
     let bytes = read_all(&mut file, path, &what, VALUE_BYTES_MAX)?;
-    Ok(GivenValue { bytes, content_type: type_of(path) })
+    Ok(GivenValue { bytes, content_type: guess_type(path) })
 }
 
 impl GivenValue {
     /// Returns the type to use for a new key.
-    pub(crate) fn own_type(&self) -> ContentType {
-        let text = || ContentType::parse("text/plain").ok().filter(|text| fits(&self.bytes, text));
+    pub(crate) fn default_type(&self) -> ContentType {
+        let text =
+            || ContentType::parse("text/plain").ok().filter(|text| matches_type(&self.bytes, text));
         let own = self.content_type.clone().or_else(text);
         with_charset(own.unwrap_or_else(ContentType::octet_stream), &self.bytes)
     }
@@ -173,7 +174,7 @@ impl GivenValue {
             return Ok((chosen, None));
         }
         if is_new {
-            return Ok((self.own_type(), None));
+            return Ok((self.default_type(), None));
         }
         // The write goes to the node that has answered here, and only the first remembers its uuid.
         let client = &client.pinned_if(retry.uuid.is_some() && !key.is_strong());
@@ -184,21 +185,21 @@ impl GivenValue {
                 return Ok((original, None));
             }
         }
-        let own = self.own_type();
+        let own = self.default_type();
         // The type is only a default, so it is not worth asking the voters.
         let mut stored = if key.is_strong() {
             let own_copy = key_path("kv", key) + "?consistency=local";
-            stored_type(&client.waiting(false), &own_copy).await
+            stored_type(&client.wait_if_busy(false), &own_copy).await
         } else {
             stored_type(client, &key_path("kv", key)).await
         };
         // A member that is catching up has no copy to offer, but takes strong writes. This
         // request also waits for a node that is busy.
-        if key.is_strong() && stored.as_ref().is_err_and(CliError::may_pass) {
+        if key.is_strong() && stored.as_ref().is_err_and(CliError::is_transient) {
             stored = stored_type(client, &key_path("kv", key)).await;
         }
         let why = match stored {
-            Ok(Some(current)) if self.can_keep(&current) => {
+            Ok(Some(current)) if self.can_keep_type(&current) => {
                 return Ok((with_charset(current, &self.bytes), None));
             }
             Ok(Some(current)) if current != own => {
@@ -216,8 +217,8 @@ impl GivenValue {
     }
 
     /// Only JSON can be verified, so a file extension overrules any other type.
-    pub(crate) fn can_keep(&self, current: &ContentType) -> bool {
-        fits(&self.bytes, current)
+    pub(crate) fn can_keep_type(&self, current: &ContentType) -> bool {
+        matches_type(&self.bytes, current)
             && (current.is_json()
                 || self
                     .content_type
@@ -235,9 +236,9 @@ pub(crate) fn with_charset(content_type: ContentType, value: &[u8]) -> ContentTy
 
 /// Returns the type of the value at `path`, or `None` if there is no value.
 async fn stored_type(client: &Client, path: &str) -> Result<Option<ContentType>> {
-    let mut response = client.waiting(false).send(NodeRequest::head(path)).await;
+    let mut response = client.wait_if_busy(false).send(NodeRequest::head(path)).await;
     let is_final = |error: &CliError| matches!(error.status(), None | Some(401 | 403 | 404));
-    if response.as_ref().is_err_and(|error| error.may_pass() || !is_final(error)) {
+    if response.as_ref().is_err_and(|error| error.is_transient() || !is_final(error)) {
         // A HEAD response has no body to explain the error, so only the GET waits for the node.
         response = client.send(NodeRequest::get(path)).await;
     }
@@ -248,7 +249,7 @@ async fn stored_type(client: &Client, path: &str) -> Result<Option<ContentType>>
 }
 
 /// Returns whether `value` could be of this type. Unfamiliar types accept anything.
-fn fits(value: &[u8], content_type: &ContentType) -> bool {
+fn matches_type(value: &[u8], content_type: &ContentType) -> bool {
     let name = content_type.as_str().to_ascii_lowercase();
     let mentions = |words: &[&str]| words.iter().any(|word| name.contains(word));
     let is_text = str::from_utf8(value).is_ok_and(|text| !text.contains('\0'));
@@ -310,7 +311,7 @@ pub(crate) async fn send_and_describe(
         }
         response => response?,
     };
-    let body = client.body(response).await?;
+    let body = client.read_body(response).await?;
     let written = client.parse(&body)?;
     let start = describe(&written);
     let Written { uuid, timestamp, expires_at, .. } = written;
@@ -375,7 +376,7 @@ pub(crate) struct WaitOption {
 
 impl WaitOption {
     /// Appends the `wait` parameter to `path`, which may already have a query string.
-    pub(crate) fn on(self, mut path: String) -> String {
+    pub(crate) fn append_to(self, mut path: String) -> String {
         if let Some(wait) = self.wait {
             assert!(wait <= WAIT_MAX, "the wait exceeds the API's limit");
             path.push(if path.contains('?') { '&' } else { '?' });
@@ -411,7 +412,7 @@ const NEWER_TYPES: [(&str, &str); 5] = [
 ];
 
 /// Guesses a content type from the file extension.
-pub(crate) fn type_of(path: &Path) -> Option<ContentType> {
+pub(crate) fn guess_type(path: &Path) -> Option<ContentType> {
     let ending = path.extension()?.to_str()?.to_ascii_lowercase();
     let newer = NEWER_TYPES.iter().find(|(name, _)| *name == ending);
     let text = match newer {
@@ -478,9 +479,9 @@ mod tests {
     #[test]
     fn wait_sets_the_query_and_extends_the_timeout() {
         let wait = |text| WaitOption { wait: Some(parse_wait(text).unwrap()) };
-        assert_eq!(wait("30").on("/kv/a".to_owned()), "/kv/a?wait=30s");
-        assert_eq!(wait("5m").on("/kv/a?ttl=keep".to_owned()), "/kv/a?ttl=keep&wait=5m");
-        assert_eq!(WaitOption::default().on("/kv/a".to_owned()), "/kv/a");
+        assert_eq!(wait("30").append_to("/kv/a".to_owned()), "/kv/a?wait=30s");
+        assert_eq!(wait("5m").append_to("/kv/a?ttl=keep".to_owned()), "/kv/a?ttl=keep&wait=5m");
+        assert_eq!(WaitOption::default().append_to("/kv/a".to_owned()), "/kv/a");
         assert!(wait("5m").timeout() > WAIT_MAX);
         assert!(parse_wait("301s").is_err() && parse_wait("0").is_err());
     }
@@ -499,7 +500,7 @@ mod tests {
             (".profile", None),
             ("a.nobody-knows", None),
         ] {
-            let found = type_of(Path::new(name)).map(|found| found.to_string());
+            let found = guess_type(Path::new(name)).map(|found| found.to_string());
             assert_eq!(found.as_deref(), expected, "{name}");
         }
     }

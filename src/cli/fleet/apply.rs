@@ -21,9 +21,9 @@ use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
 use crate::data::import::tree::{TreeFile, walk, walk_selected};
 use crate::data::txn::TXN_BYTES_MAX;
 use crate::error::{CliError, Result};
-use crate::note;
-use crate::output::envelope::start;
-use crate::output::{Output, printable, size};
+use crate::notice;
+use crate::output::envelope::abbreviate;
+use crate::output::{Output, format_size, printable};
 use crate::words::count;
 use kvs_client::api::manifest::{
     FILES_MAX, FileList, ListedFile, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
@@ -104,7 +104,7 @@ pub(crate) struct Apply {
 }
 
 fn parse_name(text: &str) -> Result<String, &'static str> {
-    let fits = !text.is_empty() && start(text, NAME_CHARS_MAX) == text;
+    let fits = !text.is_empty() && abbreviate(text, NAME_CHARS_MAX) == text;
     if fits { Ok(text.to_owned()) } else { Err("use 1 to 100 printable characters") }
 }
 
@@ -166,7 +166,7 @@ pub(crate) async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -
     let shown = out.json_or_text(summary.json, &summary.text).and_then(|()| out.flush());
     // The verdict comes first, because a closed pipe counts as success.
     if args.gate.wait.is_some() {
-        rollout::judge(client, &args.prefix, &args.gate, manifest, out).await?;
+        rollout::check_rollout(client, &args.prefix, &args.gate, manifest, out).await?;
     }
     shown
 }
@@ -208,7 +208,7 @@ async fn send(
         stored.manifest.clone().filter(|it| is_same && it.hash == head.hash && !args.restore);
     // Only a new head makes a follower repeat a reload that it has rolled back.
     if same.is_some() && has_failed(client, prefix).await? {
-        note("nothing differs, but a site has failed; a new manifest makes it try again");
+        notice("nothing differs, but a site has failed; a new manifest makes it try again");
         same = None;
     }
 
@@ -230,7 +230,7 @@ async fn send(
     let text = format!("{verb} {label} to {prefix}/: {}", counts.join(", "));
     if !out.is_json() {
         // A closed pipe usually counts as success, but nothing has been applied yet.
-        show(client, prefix, &pairs, out).await.map_err(|error| match error {
+        print_changes(client, prefix, &pairs, out).await.map_err(|error| match error {
             CliError::Output(_) if is_applied => {
                 CliError::Usage(format!("nothing was applied: {error}"))
             }
@@ -244,12 +244,12 @@ async fn send(
     let (uuid, timestamp) = commit(client, prefix, &pairs).await?;
     // The apply has succeeded, whatever becomes of this read.
     if read_head(client, prefix).await.is_ok_and(|it| it.is_some_and(|it| it.is_from_site)) {
-        note("followers will not install this, because a site wrote it; apply it on a member");
+        notice("followers will not install this, because a site wrote it; apply it on a member");
     }
     if pairs.iter().any(|it| !it.was_private && it.new.is_some_and(|new| new.is_private))
         && !out.is_json()
     {
-        note(&format!(
+        notice(&format!(
             "any client that may read {prefix}/ can read its private files; check that neither the \
              tills' tokens nor KVS_ANONYMOUS_SCOPES on the sites cover this prefix"
         ));
@@ -343,7 +343,7 @@ impl Tree {
     fn add(&mut self, args: &Apply, file: Result<TreeFile, String>) -> Result {
         let file =
             file.map_err(|why| refusal(&format!("{why}; fix that, or list it in .kvsignore")))?;
-        file.check_fetched(&args.dir).map_err(|why| refusal(&why))?;
+        file.check_not_lfs_pointer(&args.dir).map_err(|why| refusal(&why))?;
         if !args.no_json_check {
             file.check(&args.dir)
                 .map_err(|why| refusal(&format!("{why}; fix that, or pass --no-json-check")))?;
@@ -400,15 +400,15 @@ fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<Mani
     let parts = split_list(&files);
     let hash = list_hash(&files);
     let label = args.label.clone().or_else(|| {
-        let commit = git::ask(&args.dir, "rev-parse --short HEAD")?;
-        Some(commit + git::ask(&args.dir, "status --porcelain .").map_or("", |_| "-dirty"))
+        let commit = git::output_of(&args.dir, "rev-parse --short HEAD")?;
+        Some(commit + git::output_of(&args.dir, "status --porcelain .").map_or("", |_| "-dirty"))
     });
-    let author = args.author.clone().or_else(|| git::ask(&args.dir, "config user.name"));
+    let author = args.author.clone().or_else(|| git::output_of(&args.dir, "config user.name"));
     let author = author.or_else(|| std::env::var("USER").ok());
     let private = wanted.iter().filter(|(_, it)| it.is_private).map(|(name, _)| name.clone());
     let head = ManifestHead {
         label: label.unwrap_or_else(|| format!("{hash:.7}")),
-        author: start(author.as_deref().unwrap_or("unknown"), NAME_CHARS_MAX),
+        author: abbreviate(author.as_deref().unwrap_or("unknown"), NAME_CHARS_MAX),
         hash,
         parts: parts.len(),
         private: ManifestHead::mark_private(&files, &private.collect()),
@@ -428,7 +428,7 @@ fn add_manifest(args: &Apply, wanted: &mut BTreeMap<Key, Wanted>) -> Result<Mani
     Ok(head)
 }
 
-async fn show(
+async fn print_changes(
     client: &Client,
     prefix: &Prefix,
     pairs: &[Pair<'_>],
@@ -442,26 +442,26 @@ async fn show(
             (Some(old), None) if old.unlisted => " (not in the manifest)".to_owned(),
             _ if !modes.is_empty() => format!(" ({})", modes.join(", ")),
             _ if is_private => " (private)".to_owned(),
-            (None, Some(new)) => format!(" ({})", size(new.bytes.len() as u64)),
+            (None, Some(new)) => format!(" ({})", format_size(new.bytes.len() as u64)),
             _ => String::new(),
         };
         out.styled("1", &printable(&format!("{change:<8} {name}{remark}")))?;
         if let Some((old, new)) = old.zip(*new).filter(|_| !pair.has_value() && !is_private) {
             let key = key_of(prefix, name.as_str())?;
             let before = read_file(client, &key, &old.hash).await?;
-            show_diff(&before.ok_or_else(|| raced(prefix))?, &new.bytes, out)?;
+            print_diff(&before.ok_or_else(|| conflict_error(prefix))?, &new.bytes, out)?;
         }
     }
     out.flush()
 }
 
-fn show_diff(old: &[u8], new: &[u8], out: &mut Output<'_>) -> Result {
+fn print_diff(old: &[u8], new: &[u8], out: &mut Output<'_>) -> Result {
     let text = |bytes| str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'));
     let Some((before, after)) = text(old).zip(text(new)) else {
         return out.line(&format!(
             "  not text: {}, was {}",
-            size(new.len() as u64),
-            size(old.len() as u64)
+            format_size(new.len() as u64),
+            format_size(old.len() as u64)
         ));
     };
     let diff = TextDiff::configure().timeout(DIFF_TIME_MAX).diff_lines(before, after);
@@ -477,7 +477,7 @@ fn show_diff(old: &[u8], new: &[u8], out: &mut Output<'_>) -> Result {
             Some('@') => "36",
             _ => "0",
         };
-        out.styled(style, &format!("  {}", start(&line.replace('\t', "    "), chars_max)))?;
+        out.styled(style, &format!("  {}", abbreviate(&line.replace('\t', "    "), chars_max)))?;
     }
     Ok(())
 }
@@ -493,7 +493,7 @@ fn confirm(Apply { prefix, yes, .. }: &Apply, pairs: &[Pair<'_>]) -> Result {
     let what = format!("{keys} that no manifest lists ({first}{more})");
     let mut answer = String::new();
     if io::stdin().is_terminal() {
-        note(&format!("delete {what}? [y/N]"));
+        notice(&format!("delete {what}? [y/N]"));
         // An answer that cannot be read is a no.
         let _ = io::stdin().read_line(&mut answer);
     }
@@ -530,7 +530,7 @@ async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result<
         return Err(CliError::Usage(format!(
             "nothing was applied: the change takes {}, and limits.body_bytes_max can be at most 64 \
              MiB; add the large files in several steps",
-            size(body.len() as u64)
+            format_size(body.len() as u64)
         )));
     }
     let uuid = Clock::system().uuid();
@@ -559,7 +559,7 @@ async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result<
     let response = with_retries(send).await.map_err(|error| error.context(explain))?;
     let TxnOutcome { succeeded, results, .. } = client.parse(&response)?;
     if !succeeded {
-        return Err(raced(prefix));
+        return Err(conflict_error(prefix));
     }
     let head = key_of(prefix, MANIFEST_HEAD)?;
     let version = results.into_iter().find_map(|result| match result {
@@ -569,7 +569,7 @@ async fn commit(client: &Client, prefix: &Prefix, pairs: &[Pair<'_>]) -> Result<
     version.ok_or_else(|| client.bad_response("the transaction has no result for the manifest"))
 }
 
-fn raced(prefix: &Prefix) -> CliError {
+fn conflict_error(prefix: &Prefix) -> CliError {
     let message = format!(
         "nothing was applied: someone else has just changed {prefix}/; check with --dry-run, and try again"
     );

@@ -29,7 +29,7 @@ pub(super) struct Attempt {
 impl Attempt {
     /// How long a new process has to wait before it tries again. `None` after the first restart,
     /// which is usually a power cut, or an operator who has fixed the cause.
-    pub(super) fn wait(&self, now: Timestamp) -> Option<Duration> {
+    pub(super) fn retry_delay(&self, now: Timestamp) -> Option<Duration> {
         let factor = 2_u32.saturating_pow(self.starts.checked_sub(2)?);
         // A clock that was set back must not prolong the pause.
         Some(RETRY_MAX.min(RETRY_MIN * factor).saturating_sub(now.distance(self.began_at)))

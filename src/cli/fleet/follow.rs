@@ -13,16 +13,16 @@ use tokio::time::{Instant, sleep};
 
 use super::attempt::{Attempt, RETRY_MAX, RETRY_MIN};
 use super::ownership::{Trust, UNSAFE};
-use super::report::{Reporter, without_files};
+use super::report::{Reporter, general_failure};
 use super::versions::{Files, Versions, WantedFile, first_altered};
 use super::{
     failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_head, read_keys,
 };
 use crate::client::{Client, ClientOptions, NodeRequest, header_text, prefix_path};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::Output;
-use crate::output::envelope::start;
+use crate::output::envelope::abbreviate;
 use crate::words::parse_duration;
 use kvs_client::api::Cluster;
 use kvs_client::api::manifest::{
@@ -36,7 +36,7 @@ use kvs_runtime::clock::Clock;
 /// The pause after a request has failed.
 const ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a change, since the other keys of an apply are usually just behind it.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// How often the files and the report are checked while nothing changes.
 const IDLE_WAIT: Duration = Duration::from_secs(20);
 
@@ -128,7 +128,7 @@ struct Follower<'a> {
     retry: Option<(Instant, Duration)>,
     /// Set while that manifest's files are in use.
     running: Option<Running>,
-    /// The prefix's `ETag` from before the last look.
+    /// The prefix's `ETag` from before the last poll.
     tag: Option<String>,
 }
 
@@ -161,14 +161,15 @@ pub(crate) async fn follow(
     let connection = &ClientOptions { url: Some(urls.join(",")), ..connection.clone() };
     let client = Client::open(connection)?;
     if !args.once {
-        return keep_following(connection, client.waiting(false), args, out).await;
+        return keep_following(connection, client.wait_if_busy(false), args, out).await;
     }
-    let versions = Versions::open(&args.dir, args.trust())?.ok_or_else(|| in_use(&args.dir))?;
+    let versions =
+        Versions::open(&args.dir, args.trust())?.ok_or_else(|| in_use_error(&args.dir))?;
     let mut follower = Follower::start(args, client, versions, out).await;
     follower.update(out).await?;
     follower.check_files();
     match follower.send_report().await {
-        Err(error) if error.code() == "cannot_report" => note(&error.to_string()),
+        Err(error) if error.code() == "cannot_report" => notice(&error.to_string()),
         sent => sent?,
     }
     if follower.report.is_some_and(|it| it.error.is_none()) {
@@ -196,12 +197,12 @@ async fn keep_following(
     let (mut last_problem, mut was_unsafe) = (String::new(), false);
     loop {
         let opened = match Versions::open(&args.dir, args.trust()) {
-            Ok(Some(versions)) if was_unsafe => versions.distrust().map(|()| Some(versions)),
+            Ok(Some(versions)) if was_unsafe => versions.invalidate_all().map(|()| Some(versions)),
             opened => opened,
         };
         match opened {
             // The report is the other follower's.
-            Ok(None) => return Err(in_use(&args.dir)),
+            Ok(None) => return Err(in_use_error(&args.dir)),
             Ok(Some(versions)) => {
                 let mut follower = Follower::start(args, client, versions, out).await;
                 if follower.run(connection, &mut stop, out).await.is_break() {
@@ -214,13 +215,13 @@ async fn keep_following(
                 was_unsafe |= error.code() == UNSAFE;
                 if last_problem != error.to_string() {
                     last_problem = error.to_string();
-                    note(&format!("waiting: {error}"));
+                    notice(&format!("waiting: {error}"));
                 }
                 let report = async {
                     if report_refusal(&client, &args.prefix, &mut reporter, &error).await.is_err()
                         && let Ok(reopened) = Client::open(connection)
                     {
-                        client = reopened.waiting(false);
+                        client = reopened.wait_if_busy(false);
                     }
                     sleep(RETRY_MIN).await;
                 };
@@ -241,9 +242,10 @@ async fn report_refusal(
     reporter: &mut Reporter<'_>,
     error: &CliError,
 ) -> Result {
-    let mut report = without_files(error.to_string());
+    let mut report = general_failure(error.to_string());
     if let Ok(Some(stored)) = read_head(client, prefix).await {
-        (report.manifest, report.label) = (stored.uuid, start(&stored.head.label, NAME_CHARS_MAX));
+        (report.manifest, report.label) =
+            (stored.uuid, abbreviate(&stored.head.label, NAME_CHARS_MAX));
     }
     reporter.send(client, &report).await
 }
@@ -276,25 +278,28 @@ impl<'a> Follower<'a> {
             versions,
             reporter: Reporter::new(&args.prefix, args.report.as_ref()),
             earlier: None,
-            report: is_empty.then(|| without_files(NO_FILES.to_owned())),
+            report: is_empty.then(|| general_failure(NO_FILES.to_owned())),
             retry: None,
             running: None,
             tag: None,
         };
         // If the good files are current already, their reload may be what has killed the follower.
         if follower.versions.fallback().is_some_and(|it| Some(it) != follower.versions.current()) {
-            note("the last reload did not finish; going back to the last good files");
-            if let Err(why) = follower.fall_back().await {
-                why.lines().for_each(note);
+            notice("the last reload did not finish; going back to the last good files");
+            if let Err(why) = follower.roll_back().await {
+                why.lines().for_each(notice);
             }
         }
         let clock = Clock::system();
         if let Some(attempt) = &earlier
-            && let Some(wait) = attempt.wait(clock.now())
+            && let Some(wait) = attempt.retry_delay(clock.now())
         {
-            follower.conclude(&attempt.manifest, Some(attempt.error.clone()), out);
+            follower.report_outcome(&attempt.manifest, Some(attempt.error.clone()), out);
             follower.retry = Some((clock.instant() + wait, wait.max(RETRY_MIN)));
-            note(&format!("the next try is in {} s, or after another `kvs apply`", wait.as_secs()));
+            notice(&format!(
+                "the next try is in {} s, or after another `kvs apply`",
+                wait.as_secs()
+            ));
         }
         Self { earlier, ..follower }
     }
@@ -329,7 +334,7 @@ impl<'a> Follower<'a> {
             if let Err(error) = &updated
                 && last_problem.as_deref() != Some(error.code())
             {
-                self.explain_lack_of_files(error);
+                self.report_no_files(error);
             }
             self.check_files();
             let problem = match updated {
@@ -338,7 +343,7 @@ impl<'a> Follower<'a> {
             };
             let code = problem.as_ref().map(|error| error.code().to_owned());
             if let Some(error) = problem.as_ref().filter(|_| code != last_problem) {
-                note(&format!("waiting: {error}"));
+                notice(&format!("waiting: {error}"));
             }
             last_problem = code;
             if problem.is_some_and(|error| !matches!(error, CliError::Failed { .. })) {
@@ -346,20 +351,20 @@ impl<'a> Follower<'a> {
                 self.tag = None;
                 // The token or the CA may have been replaced.
                 if let Ok(reopened) = Client::open(connection) {
-                    self.client = reopened.waiting(false);
+                    self.client = reopened.wait_if_busy(false);
                 }
             }
         }
     }
 
     /// Reports why no apply has arrived. Files from before a restart excuse only a passing cause.
-    fn explain_lack_of_files(&mut self, error: &CliError) {
+    fn report_no_files(&mut self, error: &CliError) {
         let is_lasting = error.code() == "no_manifest" || error.status() == Some(403);
         // A renewed token may lack the `read` scope. The site still accepts its heartbeats.
         let has_lost_access = error.code() == "forbidden";
         if has_lost_access || self.report.as_ref().map_or(is_lasting, |it| it.manifest.is_nil()) {
             (self.retry, self.running) = (None, None);
-            self.report = Some(without_files(format!("the follower gets no files: {error}")));
+            self.report = Some(general_failure(format!("the follower gets no files: {error}")));
         }
     }
 
@@ -375,22 +380,22 @@ impl<'a> Follower<'a> {
             None => NodeRequest::get(&path),
         };
         match self.client.send(request).await {
-            Err(error) if error.status() == Some(304) => self.prepare(),
+            Err(error) if error.status() == Some(304) => self.prepare_draft(),
             response => self.tag = header_text(&response?, ETAG),
         }
         // A node that cannot write has no tags.
-        sleep(if self.tag.is_some() { LOOK_PAUSE } else { ERROR_PAUSE }).await;
+        sleep(if self.tag.is_some() { POLL_PAUSE } else { ERROR_PAUSE }).await;
         Ok(())
     }
 
     /// Copies the files while there is nothing else to do, so that a change has only its own to write.
-    fn prepare(&mut self) {
+    fn prepare_draft(&mut self) {
         let Some(Running { files, is_copied, .. }) = &mut self.running else { return };
         if std::mem::replace(is_copied, true) || self.versions.is_lost() {
             return;
         }
         self.versions.prune();
-        if self.versions.draft(files).and_then(|_| self.versions.sync()).is_err() {
+        if self.versions.prepare_draft(files).and_then(|_| self.versions.sync()).is_err() {
             self.versions.discard_draft();
         }
     }
@@ -407,7 +412,7 @@ impl<'a> Follower<'a> {
             format!("a rollback to these files will not work, because {why}; {USE_A_COPY}")
         });
         if let Some(warning) = warning.as_ref().filter(|_| warning != report.warning) {
-            note(warning);
+            notice(warning);
         }
         report.warning = warning;
 
@@ -417,7 +422,7 @@ impl<'a> Follower<'a> {
         }
         let edited = first_altered(&current, &running.files).map(Key::to_string);
         if let Some(name) = edited.as_ref().filter(|_| edited != report.edited) {
-            note(&format!("{name} was edited or deleted; `kvs apply --restore` puts it back"));
+            notice(&format!("{name} was edited or deleted; `kvs apply --restore` puts it back"));
         }
         report.edited = edited;
     }
@@ -428,7 +433,7 @@ impl<'a> Follower<'a> {
         let Rollout { manifest, drift, keys, .. } = read_keys(&self.client, prefix).await?;
         let manifest = manifest.ok_or_else(|| not_applied(prefix))?;
         if let Some(drift) = drift.iter().find(|it| it.kind != "added") {
-            return Err(incomplete(&drift.name, &drift.kind));
+            return Err(incomplete_error(&drift.name, &drift.kind));
         }
         let is_tried = self.report.as_ref().is_some_and(|it| it.manifest == manifest.uuid);
         let is_due = match self.retry {
@@ -439,17 +444,17 @@ impl<'a> Follower<'a> {
             return Ok(());
         }
         let stored = read_head(&self.client, prefix).await?.filter(|it| it.uuid == manifest.uuid);
-        let stored = stored.ok_or_else(|| incomplete(MANIFEST_HEAD, "changed"))?;
+        let stored = stored.ok_or_else(|| incomplete_error(MANIFEST_HEAD, "changed"))?;
         let files = listed_files(keys, &stored.head)
             .ok_or_else(|| self.client.bad_response("the files do not match the manifest"))?;
         if stored.is_from_site {
             let why = "a site wrote this manifest, and followers only install those of members; run \
                        `kvs apply` on a member";
             (self.retry, self.running) = (None, None);
-            self.conclude(&manifest, Some(why.to_owned()), out);
+            self.report_outcome(&manifest, Some(why.to_owned()), out);
             return Ok(());
         }
-        if self.versions.current().is_some() && self.versions.is_past(&manifest.applied_at) {
+        if self.versions.current().is_some() && self.versions.is_superseded(&manifest.applied_at) {
             let Cluster { site, converged, .. } =
                 self.client.parse(&self.client.get("/cluster").await?)?;
             if site.is_some() && converged != Some(true) {
@@ -480,7 +485,7 @@ impl<'a> Follower<'a> {
             self.versions.prune();
             self.versions.discard_draft();
         } else {
-            self.versions.note_in_use(&manifest.applied_at);
+            self.versions.mark_in_use(&manifest.applied_at);
             self.versions.hide_earlier_copies(&files);
         }
         let why = error.as_ref().map(ToString::to_string);
@@ -497,12 +502,12 @@ impl<'a> Follower<'a> {
             self.retry.filter(|_| is_tried).map_or(RETRY_MIN, |(_, it)| RETRY_MAX.min(2 * it));
         let may_recover = error.as_ref().is_some_and(|error| error.code() != "rolled_back");
         self.retry = may_recover.then(|| (Clock::system().instant() + pause, pause));
-        self.conclude(&manifest, why, out);
+        self.report_outcome(&manifest, why, out);
         Ok(())
     }
 
     /// Prints the outcome for `manifest` and makes it the report, unless it is no news.
-    fn conclude(
+    fn report_outcome(
         &mut self,
         manifest: &AppliedManifest,
         error: Option<String>,
@@ -510,7 +515,7 @@ impl<'a> Follower<'a> {
     ) {
         let report = FollowerReport {
             manifest: manifest.uuid,
-            label: start(&manifest.label, NAME_CHARS_MAX),
+            label: abbreviate(&manifest.label, NAME_CHARS_MAX),
             follower: self.versions.id(),
             error,
             edited: None,
@@ -548,18 +553,18 @@ impl<'a> Follower<'a> {
         }
         let Self { args, client, versions, .. } = self;
         // A busy node must not make the whole download start again.
-        let client = client.waiting(true);
+        let client = client.wait_if_busy(true);
         versions.prune();
-        for (name, file) in versions.draft(files)? {
+        for (name, file) in versions.prepare_draft(files)? {
             let key = key_of(&args.prefix, name.as_str())?;
             let bytes = read_file(&client, &key, &file.hash).await?;
             versions.add(
                 &name,
                 &file,
-                &bytes.ok_or_else(|| incomplete(name.as_str(), "changed"))?,
+                &bytes.ok_or_else(|| incomplete_error(name.as_str(), "changed"))?,
             )?;
         }
-        let new = versions.seal(hash)?;
+        let new = versions.commit_draft(hash)?;
         versions.save_attempt(attempt)?;
         let checked = hook::run(args.check.as_deref(), &new, args.timeout).await;
         checked.map_err(|why| failure("failed", format!("the check {why}")))?;
@@ -571,7 +576,7 @@ impl<'a> Follower<'a> {
         }
         versions.sync()?;
         let Err(why) = self.activate(&new).await else { return Ok(()) };
-        Err(match self.fall_back().await {
+        Err(match self.roll_back().await {
             Ok(true) => failure("rolled_back", why),
             Ok(false) => failure("failed", why),
             Err(again) => {
@@ -594,7 +599,7 @@ impl<'a> Follower<'a> {
 
     /// Returns `false` if there is nothing to go back to. The first version then stays in place,
     /// since its program may not be able to start without it.
-    async fn fall_back(&self) -> Result<bool, String> {
+    async fn roll_back(&self) -> Result<bool, String> {
         let Some(good) = self.versions.fallback() else { return Ok(false) };
         self.activate(&good).await.map(|()| true)
     }
@@ -621,13 +626,13 @@ fn listed_files(keys: Vec<AppliedKey>, head: &ManifestHead) -> Option<Files> {
     Some(list.into_iter().map(wanted).collect())
 }
 
-fn incomplete(name: &str, kind: &str) -> CliError {
+fn incomplete_error(name: &str, kind: &str) -> CliError {
     let name = quoted(name);
     let why = "they are still arriving, or were changed without `kvs apply`";
     failure("incomplete", format!("the keys do not match the manifest ({kind}: {name}); {why}"))
 }
 
-fn in_use(dir: &Path) -> CliError {
+fn in_use_error(dir: &Path) -> CliError {
     CliError::Usage(format!(
         "another `kvs follow` is using {}; stop it, or choose another directory",
         dir.display()
@@ -638,7 +643,7 @@ fn print(prefix: &Prefix, report: &FollowerReport, out: &mut Output<'_>) -> Resu
     let label = &report.label;
     match &report.error {
         Some(why) if !out.is_json() => {
-            format!("cannot run {label} of {prefix}/: {why}").lines().for_each(note);
+            format!("cannot run {label} of {prefix}/: {why}").lines().for_each(notice);
         }
         _ => {
             out.json_or_text(json!(report).to_string(), &format!("running {label} of {prefix}/"))?;

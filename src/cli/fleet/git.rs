@@ -66,7 +66,7 @@ pub(super) fn work_tree(dir: &Path) -> Option<PathBuf> {
 }
 
 /// Returns what git prints, unless it fails or prints nothing.
-pub(super) fn ask(dir: &Path, words: &str) -> Option<String> {
+pub(super) fn output_of(dir: &Path, words: &str) -> Option<String> {
     let text = String::from_utf8_lossy(&run(dir, words).ok()?).trim().to_owned();
     Some(text).filter(|text| !text.is_empty())
 }

@@ -39,7 +39,7 @@ pub(super) enum Trust {
 
 impl Trust {
     /// Creates `dir` if needed and returns its real path. Checks each directory and symlink on the way.
-    pub(super) fn reach(self, dir: &Path) -> Result<PathBuf> {
+    pub(super) fn create_and_resolve(self, dir: &Path) -> Result<PathBuf> {
         self.resolve(&std::path::absolute(dir).map_err(CliError::file("use", dir))?, 0)
     }
 
@@ -59,7 +59,7 @@ impl Trust {
             if links == 0 && next.symlink_metadata().is_err() {
                 dir_builder().recursive(true).create(&next).map_err(&fail)?;
             }
-            real = if self.check_step(&next, true)?.is_symlink() {
+            real = if self.check_component(&next, true)?.is_symlink() {
                 self.resolve(&real.join(next.read_link().map_err(&fail)?), links + 1)?
             } else {
                 next
@@ -70,7 +70,7 @@ impl Trust {
 
     /// Checks a real path and the directories above it.
     pub(super) fn check(self, path: &Path) -> Result {
-        path.ancestors().try_for_each(|step| self.check_step(step, step != path).map(drop))
+        path.ancestors().try_for_each(|step| self.check_component(step, step != path).map(drop))
     }
 
     /// Checks the directories and files of a version, which a command may have given to its program.
@@ -78,7 +78,7 @@ impl Trust {
         self.check(version)?;
         let mut paths = vec![version.to_owned()];
         while let Some(path) = paths.pop() {
-            if !self.check_step(&path, false)?.is_dir() {
+            if !self.check_component(&path, false)?.is_dir() {
                 continue;
             }
             let entries: io::Result<Vec<_>> = path.read_dir().and_then(Iterator::collect);
@@ -92,7 +92,7 @@ impl Trust {
     }
 
     /// In a sticky directory such as `/tmp`, others can add names but cannot replace ours.
-    fn check_step(self, path: &Path, may_be_sticky: bool) -> Result<Metadata> {
+    fn check_component(self, path: &Path, may_be_sticky: bool) -> Result<Metadata> {
         let found = path.symlink_metadata().map_err(CliError::file("use", path))?;
         if self == Self::Writers {
             return Ok(found);

@@ -29,7 +29,7 @@ impl<'a> Reporter<'a> {
     }
 
     pub(super) async fn send(&mut self, client: &Client, report: &FollowerReport) -> Result {
-        let report = &fit(report.clone());
+        let report = &truncate_report(report.clone());
         let mut copied = Ok(());
         if let Some(key) = self.copy {
             copied = self.store(client, key, None, report).await;
@@ -76,7 +76,7 @@ impl<'a> Reporter<'a> {
 }
 
 /// A failure that concerns no apply and no directory, so that any other report replaces it.
-pub(super) fn without_files(why: String) -> FollowerReport {
+pub(super) fn general_failure(why: String) -> FollowerReport {
     FollowerReport { error: Some(why), has_heartbeat: true, ..FollowerReport::default() }
 }
 
@@ -91,7 +91,7 @@ fn is_another_failure(stored: &[u8], own: &FollowerReport) -> bool {
 }
 
 /// Shortens the texts until the report is small enough.
-fn fit(mut report: FollowerReport) -> FollowerReport {
+fn truncate_report(mut report: FollowerReport) -> FollowerReport {
     let halve = |text: String| text.chars().take(text.chars().count() / 2).collect::<String>();
     // A file's name can be long, and full of characters that need escapes.
     while json!(report).to_string().len() as u64 > NOTE_BYTES_MAX {

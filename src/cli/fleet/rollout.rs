@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 use super::{failure, not_applied, parse_prefix};
 use crate::client::{Client, prefix_path};
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::envelope::short_time;
 use crate::output::{Output, printable};
 use crate::words::{count, parse_duration};
@@ -68,11 +68,11 @@ pub(crate) struct Gate {
 }
 
 pub(crate) async fn rollout(client: &Client, args: &RolloutArgs, out: &mut Output<'_>) -> Result {
-    judge(client, &args.prefix, &args.gate, None, out).await
+    check_rollout(client, &args.prefix, &args.gate, None, out).await
 }
 
 /// Shows how far the `awaited` apply has come, or else the node's. Fails unless it passes the `gate`.
-pub(super) async fn judge(
+pub(super) async fn check_rollout(
     client: &Client,
     prefix: &Prefix,
     gate: &Gate,
@@ -80,16 +80,16 @@ pub(super) async fn judge(
     out: &mut Output<'_>,
 ) -> Result {
     let rollout = Rollout::default();
-    let mut watch = Watch { client, prefix, gate, awaited, rollout, trouble: None };
+    let mut watch = Watch { client, prefix, gate, awaited, rollout, last_error: None };
     let first = watch.read(client).await?;
-    watch.take(first)?;
+    watch.on_response(first)?;
     if let Some(most) = gate.wait {
         timeout(most, watch.wait(out.is_json())).await.unwrap_or(Ok(()))?;
     }
-    let Watch { rollout, trouble, .. } = watch;
-    let shown = show(prefix, &rollout, out).and_then(|()| out.flush());
+    let Watch { rollout, last_error, .. } = watch;
+    let shown = print_rollout(prefix, &rollout, out).and_then(|()| out.flush());
     // The verdict comes first, because a closed pipe counts as success.
-    trouble.map_or_else(|| verdict(prefix, gate, &rollout), Err).and(shown)
+    last_error.map_or_else(|| gate_result(prefix, gate, &rollout), Err).and(shown)
 }
 
 /// Follows one apply. Behind a balancer, each response may come from another member.
@@ -101,7 +101,7 @@ struct Watch<'a> {
     /// The last response that was about that apply. It has no manifest until there is one.
     rollout: Rollout,
     /// Set while the node does not answer.
-    trouble: Option<CliError>,
+    last_error: Option<CliError>,
 }
 
 impl Watch<'_> {
@@ -110,9 +110,9 @@ impl Watch<'_> {
     }
 
     /// Keeps a response, unless its node has yet to get the apply.
-    fn take(&mut self, mut next: Rollout) -> Result {
+    fn on_response(&mut self, mut next: Rollout) -> Result {
         let Self { prefix, gate: Gate { sites, .. }, .. } = *self;
-        self.trouble = None;
+        self.last_error = None;
         let Some(found) = &next.manifest else {
             return if self.awaited.is_some() { Ok(()) } else { Err(not_applied(prefix)) };
         };
@@ -145,10 +145,10 @@ impl Watch<'_> {
         // The keys of an apply reach other members one by one.
         let may_be_arriving = rollout.drift.iter().any(|it| it.kind != "added");
         rollout.manifest.is_none()
-            || number(rollout, "pending") > 0
-            || (number(rollout, "failed") == 0
-                && (missing(self.gate, rollout) > 0
-                    || is_deserted(self.gate, rollout)
+            || count_in_state(rollout, "pending") > 0
+            || (count_in_state(rollout, "failed") == 0
+                && (missing_count(self.gate, rollout) > 0
+                    || lacks_running_site(self.gate, rollout)
                     || may_be_arriving))
     }
 
@@ -165,17 +165,17 @@ impl Watch<'_> {
             let drift = rollout.drift.first().map(|it| format!("; drift: {}", describe(it)));
             let line = printable(&(summary(rollout) + &drift.unwrap_or_default()));
             if bar.is_hidden() && !is_quiet && line != bar.message() {
-                note(&line);
+                notice(&line);
             }
             bar.set_length(rollout.sites.len() as u64);
-            bar.set_position(confirmed(rollout));
+            bar.set_position(confirmed_count(rollout));
             bar.set_message(line);
             sleep(pause).await;
             let began = clock.instant();
-            match self.read(&self.client.waiting(false)).await {
-                Ok(next) => self.take(next)?,
-                Err(error) if error.may_pass() => {
-                    self.trouble = Some(error);
+            match self.read(&self.client.wait_if_busy(false)).await {
+                Ok(next) => self.on_response(next)?,
+                Err(error) if error.is_transient() => {
+                    self.last_error = Some(error);
                 }
                 Err(error) => return Err(error),
             }
@@ -185,12 +185,12 @@ impl Watch<'_> {
     }
 }
 
-fn number(rollout: &Rollout, state: &str) -> u64 {
+fn count_in_state(rollout: &Rollout, state: &str) -> u64 {
     rollout.sites.iter().filter(|site| site.state == state).count() as u64
 }
 
-fn confirmed(rollout: &Rollout) -> u64 {
-    number(rollout, "running") + number(rollout, "last_ran")
+fn confirmed_count(rollout: &Rollout) -> u64 {
+    count_in_state(rollout, "running") + count_in_state(rollout, "last_ran")
 }
 
 /// Whether a site has gone away since the apply was made, which may thus have cut it off.
@@ -200,27 +200,27 @@ fn has_fallen_silent(rollout: &Rollout, site: &SiteProgress) -> bool {
 }
 
 /// How many sites have yet to report.
-fn missing(gate: &Gate, rollout: &Rollout) -> u64 {
-    let away = if gate.ignore_away && confirmed(rollout) > 0 {
+fn missing_count(gate: &Gate, rollout: &Rollout) -> u64 {
+    let away = if gate.ignore_away && confirmed_count(rollout) > 0 {
         rollout.sites.iter().filter(|site| has_fallen_silent(rollout, site)).count() as u64
     } else {
-        number(rollout, "away")
+        count_in_state(rollout, "away")
     };
-    number(rollout, "pending") + away
+    count_in_state(rollout, "pending") + away
 }
 
 /// Whether the gate needs a site that runs the apply right now, and has none.
-fn is_deserted(gate: &Gate, rollout: &Rollout) -> bool {
-    !gate.ignore_away && confirmed(rollout) > 0 && number(rollout, "running") == 0
+fn lacks_running_site(gate: &Gate, rollout: &Rollout) -> bool {
+    !gate.ignore_away && confirmed_count(rollout) > 0 && count_in_state(rollout, "running") == 0
 }
 
 fn label(rollout: &Rollout) -> &str {
     rollout.manifest.as_ref().map_or("", |manifest| &manifest.label)
 }
 
-fn verdict(prefix: &Prefix, gate: &Gate, rollout: &Rollout) -> Result {
+fn gate_result(prefix: &Prefix, gate: &Gate, rollout: &Rollout) -> Result {
     let label = label(rollout);
-    Err(match (number(rollout, "failed"), missing(gate, rollout)) {
+    Err(match (count_in_state(rollout, "failed"), missing_count(gate, rollout)) {
         _ if rollout.manifest.is_none() => CliError::timed_out("this node to get the apply"),
         _ if !rollout.drift.is_empty() => failure(
             "drift",
@@ -233,7 +233,7 @@ fn verdict(prefix: &Prefix, gate: &Gate, rollout: &Rollout) -> Result {
                  or ask a member if this node is a site"
             ),
         ),
-        (0, 0) if is_deserted(gate, rollout) => failure(
+        (0, 0) if lacks_running_site(gate, rollout) => failure(
             "none_running",
             format!(
                 "no site is running {label}: those that confirmed it are no longer connected. Check \
@@ -254,11 +254,11 @@ fn summary(rollout: &Rollout) -> String {
     if rollout.manifest.is_none() {
         return "this node does not have the apply yet".to_owned();
     }
-    let running = number(rollout, "running");
+    let running = count_in_state(rollout, "running");
     let verb = if running == 1 { "runs" } else { "run" };
     let mut parts = vec![format!("{running} {verb} {}", label(rollout))];
     for state in ["last_ran", "failed", "pending", "away"] {
-        match number(rollout, state) {
+        match count_in_state(rollout, state) {
             0 => {}
             sites if state == "last_ran" => parts.push(format!("{sites} last ran it")),
             sites if state == "failed" => parts.push(format!("{sites} failed")),
@@ -281,7 +281,7 @@ fn describe(Drift { name, kind }: &Drift) -> String {
     }
 }
 
-fn show(prefix: &Prefix, rollout: &Rollout, out: &mut Output<'_>) -> Result {
+fn print_rollout(prefix: &Prefix, rollout: &Rollout, out: &mut Output<'_>) -> Result {
     if out.is_json() {
         return out.json(json!(rollout).to_string().as_bytes());
     }

@@ -82,7 +82,7 @@ impl Versions {
 
     fn lock(dir: &Path, trust: Trust) -> Result<Option<Self>> {
         let fail = CliError::file("use", dir);
-        let root = trust.reach(dir)?;
+        let root = trust.create_and_resolve(dir)?;
         check_owners(&root, trust)?;
         for (name, is_link) in [(CURRENT, true), (FALLBACK, true), (VERSIONS, false), (LOCK, false)]
         {
@@ -110,24 +110,24 @@ impl Versions {
     }
 
     /// Counts no version as good any more, because another user may have changed it.
-    pub(super) fn distrust(&self) -> Result {
+    pub(super) fn invalidate_all(&self) -> Result {
         self.forget_attempt();
         self.link(FALLBACK, NONE.as_ref()).map_err(CliError::file("write to", &self.root))
     }
 
     /// Ignores a link that leads anywhere but to a version.
-    fn target(&self, link: &str) -> Option<PathBuf> {
+    fn link_target(&self, link: &str) -> Option<PathBuf> {
         let target = self.root.join(self.root.join(link).read_link().ok()?);
-        let mut versions = self.numbered().into_iter().map(|(_, path)| path);
+        let mut versions = self.numbered_versions().into_iter().map(|(_, path)| path);
         versions.find(|it| *it == target && it.symlink_metadata().is_ok_and(|found| found.is_dir()))
     }
 
     pub(super) fn current(&self) -> Option<PathBuf> {
-        self.target(CURRENT)
+        self.link_target(CURRENT)
     }
 
     pub(super) fn fallback(&self) -> Option<PathBuf> {
-        self.target(FALLBACK)
+        self.link_target(FALLBACK)
     }
 
     /// Whether a reload has succeeded since the last switch.
@@ -171,7 +171,7 @@ impl Versions {
     }
 
     /// Whether a later apply has been in use. RFC 3339 times sort as text.
-    pub(super) fn is_past(&self, applied_at: &str) -> bool {
+    pub(super) fn is_superseded(&self, applied_at: &str) -> bool {
         fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last.as_str() > applied_at)
     }
 
@@ -179,7 +179,7 @@ impl Versions {
         fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last == applied_at)
     }
 
-    pub(super) fn note_in_use(&mut self, applied_at: &str) {
+    pub(super) fn mark_in_use(&mut self, applied_at: &str) {
         if self.is_in_use(applied_at) {
             return;
         }
@@ -189,7 +189,7 @@ impl Versions {
     }
 
     /// Fills the draft from the current version, and returns the files that it still lacks.
-    pub(super) fn draft(&mut self, files: &Files) -> Result<Files> {
+    pub(super) fn prepare_draft(&mut self, files: &Files) -> Result<Files> {
         let draft = self.root.join(DRAFT);
         let modes: Vec<_> = files.iter().map(|(name, file)| (name.clone(), file.mode())).collect();
         let is_reused = self.drafted == modes && self.trust.check_tree(&draft).is_ok();
@@ -240,8 +240,8 @@ impl Versions {
     }
 
     /// Turns the draft into a version.
-    pub(super) fn seal(&mut self, hash: &str) -> Result<PathBuf> {
-        let last = self.numbered().last().map_or(0, |(number, _)| *number);
+    pub(super) fn commit_draft(&mut self, hash: &str) -> Result<PathBuf> {
+        let last = self.numbered_versions().last().map_or(0, |(number, _)| *number);
         let path = self.root.join(format!("{VERSIONS}/{}-{hash}", last.saturating_add(1)));
         self.drafted.clear();
         fs::rename(self.root.join(DRAFT), &path).map_err(CliError::file("create", &path))?;
@@ -283,7 +283,7 @@ impl Versions {
 
     /// Removes the unused versions, except for the previous one, which a program may still be reading.
     pub(super) fn prune(&self) {
-        let all = self.numbered();
+        let all = self.numbered_versions();
         let current = self.current();
         let at = all.iter().position(|(_, path)| Some(path) == current.as_ref());
         let previous = at.and_then(|at| all.get(at.checked_sub(1)?)).map(|(_, path)| path.clone());
@@ -292,14 +292,14 @@ impl Versions {
             // Under its own name, a version is never seen with only some of its files.
             let trash = path.with_extension("old");
             if let Err(error) = fs::rename(path, &trash).and_then(|()| fs::remove_dir_all(&trash)) {
-                crate::note(&format!("cannot remove {}: {error}", path.display()));
+                crate::notice(&format!("cannot remove {}: {error}", path.display()));
             }
         }
     }
 
     /// Takes the private `files` away from other users in the earlier versions too.
     pub(super) fn hide_earlier_copies(&self, files: &Files) {
-        for (_, version) in self.numbered() {
+        for (_, version) in self.numbered_versions() {
             for (name, _) in files.iter().filter(|(_, file)| file.is_private) {
                 let path = version.join(name.as_str());
                 if let Ok(found) = path.symlink_metadata()
@@ -308,13 +308,13 @@ impl Versions {
                     && let Err(error) =
                         set_mode(self.trust, &version, &path, found.mode() & !OTHERS)
                 {
-                    crate::note(&format!("cannot make {} private: {error}", path.display()));
+                    crate::notice(&format!("cannot make {} private: {error}", path.display()));
                 }
             }
         }
     }
 
-    fn numbered(&self) -> Vec<(u64, PathBuf)> {
+    fn numbered_versions(&self) -> Vec<(u64, PathBuf)> {
         let entries = self.root.join(VERSIONS).read_dir().into_iter().flatten().flatten();
         let parse = |it: fs::DirEntry| {
             Some((it.file_name().to_str()?.split_once('-')?.0.parse().ok()?, it.path()))

@@ -7,9 +7,9 @@ use clap::Subcommand;
 use serde_json::{Value, json};
 
 use crate::error::{CliError, Result};
-use crate::note;
+use crate::notice;
 use crate::output::{Output, printable};
-use crate::serve::{environment, pair};
+use crate::serve::{environment, parse_key_value};
 use kvs_cluster::peer;
 use kvs_runtime::certificate::files::world_accessible_mode;
 use kvs_runtime::clock::Clock;
@@ -34,7 +34,7 @@ pub(crate) enum ConfigCommand {
         /// Configuration file
         file: PathBuf,
         /// Override a setting, as with `serve` (repeatable)
-        #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
         set: Vec<(String, String)>,
     },
     /// Show the effective value of every setting and where it came from
@@ -42,7 +42,7 @@ pub(crate) enum ConfigCommand {
         /// Configuration file. If omitted, only defaults and overrides apply
         file: Option<PathBuf>,
         /// Override a setting, as with `serve` (repeatable)
-        #[arg(long, value_name = "KEY=VALUE", value_parser = pair)]
+        #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
         set: Vec<(String, String)>,
     },
 }
@@ -51,7 +51,7 @@ pub(crate) fn config(command: &ConfigCommand, out: &mut Output<'_>) -> Result {
     match command {
         ConfigCommand::Default => out.raw(DEFAULT_TOML.as_bytes()),
         ConfigCommand::Check { file, set } => check(file, set, out),
-        ConfigCommand::Show { file, set } => show(file.as_deref(), set, out),
+        ConfigCommand::Show { file, set } => print_config(file.as_deref(), set, out),
     }
 }
 
@@ -69,7 +69,7 @@ fn check(file: &Path, sets: &[(String, String)], out: &mut Output<'_>) -> Result
 
 fn warn(warnings: &[String]) {
     for warning in warnings {
-        note(&format!("warning: {warning}"));
+        notice(&format!("warning: {warning}"));
     }
 }
 
@@ -135,14 +135,14 @@ fn readable_by_others(file: &Path) -> Option<String> {
     Some(format!("{shown}: other users can read the cluster secret; run `chmod 600 {shown}`"))
 }
 
-fn show(file: Option<&Path>, sets: &[(String, String)], out: &mut Output<'_>) -> Result {
+fn print_config(file: Option<&Path>, sets: &[(String, String)], out: &mut Output<'_>) -> Result {
     let loaded = Config::load_unchecked(file, &environment(), sets)?;
     warn(&loaded.warnings);
     if out.is_json() {
         let keys = loaded.keys.iter().map(|key| (key.key.clone(), key_json(key)));
         out.line(&Value::Object(keys.collect()).to_string())?;
     } else {
-        show_lines(&loaded.keys).iter().try_for_each(|line| out.line(&printable(line)))?;
+        toml_lines(&loaded.keys).iter().try_for_each(|line| out.line(&printable(line)))?;
     }
     // Out-of-range values can still be displayed, so they are only warnings here.
     let (ranges, faults): (Vec<_>, Vec<_>) =
@@ -166,7 +166,7 @@ fn key_json(key: &EffectiveSetting) -> Value {
 }
 
 /// Formats the settings as valid TOML, with the source of each in a comment.
-fn show_lines(keys: &[EffectiveSetting]) -> Vec<String> {
+fn toml_lines(keys: &[EffectiveSetting]) -> Vec<String> {
     let mut lines = Vec::new();
     let mut current = "";
     let places = keys.iter().map(|key| key.key.rsplit_once('.').unwrap_or(("", &key.key)));
@@ -227,11 +227,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("kvs.toml");
         fs::write(&file, "clustering_enabled = false\n[node]\nname = \"n7\"\n").unwrap();
-        let show = |format| {
+        let print_config = |format| {
             let set = sets(&[("gossip.seeds", "a:1,b:2")]);
             run(&ConfigCommand::Show { file: Some(file.clone()), set }, format)
         };
-        let (text, ended) = show(Format::Text);
+        let (text, ended) = print_config(Format::Text);
         assert!(ended.is_ok(), "{ended:?}");
         let line = |start: &str| {
             let found = text.lines().find(|line| line.starts_with(start)).unwrap();
@@ -248,7 +248,7 @@ mod tests {
         assert!(run(&command, Format::Text).1.is_ok());
         let command = ConfigCommand::Show { file: None, set: sets(&[("sync.push", "no")]) };
         assert_eq!(run(&command, Format::Text).1.map_err(|e| e.exit_code()), Err(2));
-        let json: Value = serde_json::from_str(&show(Format::Json).0).unwrap();
+        let json: Value = serde_json::from_str(&print_config(Format::Json).0).unwrap();
         assert_eq!(json["sync.interval"], json!({"value": "10s", "from": "default"}));
         assert_eq!(json["peer.ca"], json!({"value": null, "from": "not set"}));
     }

@@ -24,7 +24,7 @@ pub(crate) fn write_pair(
     // Check both first, so that a new file is never paired with an old one.
     for path in [public, private] {
         if !force && fs::symlink_metadata(path).is_ok() {
-            return Err(exists(path));
+            return Err(already_exists_error(path));
         }
     }
     private.parent().map_or(Ok(()), make_dir)?;
@@ -35,7 +35,7 @@ pub(crate) fn write_pair(
         .map_err(CliError::file("set permissions on", public))
 }
 
-fn exists(path: &Path) -> CliError {
+fn already_exists_error(path: &Path) -> CliError {
     CliError::Usage(format!("{} already exists; use --force to overwrite it", path.display()))
 }
 
@@ -44,7 +44,9 @@ pub(crate) fn write(path: &Path, text: &str, force: bool) -> Result {
     let fail = CliError::file("write", path);
     if !force {
         return match create(path, text) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(exists(path)),
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                Err(already_exists_error(path))
+            }
             written => written.map_err(fail),
         };
     }

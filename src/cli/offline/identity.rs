@@ -85,13 +85,13 @@ pub(crate) fn cert(command: Cert, out: &mut Output<'_>) -> Result {
                 "run `kvs cert node NAME --dir {}` for each node; keep ca-key.pem off the nodes",
                 dir.display()
             );
-            wrote(out, &write_ca(&dir, signed_by.as_deref(), force)?, &next)
+            print_written(out, &write_ca(&dir, signed_by.as_deref(), force)?, &next)
         }
         Cert::Node { name, dir, hosts, force } => {
             let next = "copy these and ca.pem to the node, and set peer.cert, peer.key and peer.ca";
-            wrote(out, &write_node(&dir, &name, &hosts, force)?, next)
+            print_written(out, &write_node(&dir, &name, &hosts, force)?, next)
         }
-        Cert::Show { file } => show(&file, out),
+        Cert::Show { file } => print_certificate(&file, out),
     }
 }
 
@@ -108,7 +108,7 @@ pub(crate) fn gossip_key(command: &GossipKeyCommand, out: &mut Output<'_>) -> Re
             (file, "once the node logs that all members have switched keys, copy the file to them")
         }
     };
-    wrote(out, std::slice::from_ref(file), next)
+    print_written(out, std::slice::from_ref(file), next)
 }
 
 /// Creates a CA in `dir`, which the one in `signer` signs too. Returns the paths of its files.
@@ -162,7 +162,7 @@ pub(crate) fn hosts_in(cert_pem: &str) -> Vec<String> {
     before.map(|before| [before.names, before.addresses].concat()).unwrap_or_default()
 }
 
-fn show(file: &Path, out: &mut Output<'_>) -> Result {
+fn print_certificate(file: &Path, out: &mut Output<'_>) -> Result {
     for (at, description) in describe(file, &files::read(file)?)?.iter().enumerate() {
         if out.is_json() {
             out.json(description.to_string().as_bytes())?;
@@ -172,26 +172,26 @@ fn show(file: &Path, out: &mut Output<'_>) -> Result {
             out.line("")?;
         }
         for (name, value) in description.as_object().into_iter().flatten() {
-            out.line(&format!("{:<12} {}", name.replace('_', " "), words(value)))?;
+            out.line(&format!("{:<12} {}", name.replace('_', " "), format_field(value)))?;
         }
     }
     Ok(())
 }
 
 /// Formats a certificate field for text output.
-fn words(value: &Value) -> String {
+fn format_field(value: &Value) -> String {
     match value {
         Value::String(text) => printable(text),
         Value::Bool(true) => "yes".to_owned(),
         Value::Bool(false) => "no".to_owned(),
         Value::Array(items) if items.is_empty() => "none".to_owned(),
-        Value::Array(items) => items.iter().map(words).collect::<Vec<_>>().join(", "),
+        Value::Array(items) => items.iter().map(format_field).collect::<Vec<_>>().join(", "),
         other => other.to_string(),
     }
 }
 
 /// Lists the files that were written and suggests the next step.
-fn wrote(out: &mut Output<'_>, paths: &[PathBuf], next: &str) -> Result {
+fn print_written(out: &mut Output<'_>, paths: &[PathBuf], next: &str) -> Result {
     let paths: Vec<_> = paths.iter().map(|path| path.display().to_string()).collect();
     paths.iter().try_for_each(|path| out.text_only(&format!("wrote {path}")))?;
     out.json_or_text(json!({ "written": paths }).to_string(), &format!("next: {next}"))
@@ -254,13 +254,14 @@ mod tests {
         let json = run(node(&dir, "n1", false), Format::Json).unwrap();
         let written: Value = serde_json::from_str(&json).unwrap();
         assert_eq!(written["written"].as_array().map(Vec::len), Some(2));
-        let show = || run(Cert::Show { file: dir.join("n1.pem") }, Format::Text).unwrap();
-        let shown = show();
+        let print_certificate =
+            || run(Cert::Show { file: dir.join("n1.pem") }, Format::Text).unwrap();
+        let shown = print_certificate();
         assert!(shown.contains("is ca        no") && shown.contains("n1"), "{shown}");
         let renewed =
             Cert::Node { name: "n1".into(), dir: dir.clone(), hosts: Vec::new(), force: true };
         run(renewed, Format::Text).unwrap();
-        assert!(show().contains("10.0.0.1"), "renewal must keep the addresses");
+        assert!(print_certificate().contains("10.0.0.1"), "renewal must keep the addresses");
     }
 
     #[test]

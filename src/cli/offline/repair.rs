@@ -5,7 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 
-use super::verify::{SETTINGS, database};
+use super::verify::{SETTINGS, find_database};
 use crate::error::{CliError, Result};
 use crate::output::Output;
 use crate::words::count;
@@ -32,7 +32,7 @@ that other node first.";
 pub(crate) fn repair(data_dir: &Path, out: &mut Output<'_>) -> Result {
     let fail = |problem: String| CliError::Usage(format!("cannot repair: {problem}"));
     refuse_backup(data_dir).map_err(|error| fail(error.to_string()))?;
-    let database = database(data_dir).map_err(fail)?;
+    let database = find_database(data_dir).map_err(fail)?;
     let owner = database.metadata().map_err(|error| fail(error.to_string()))?.uid();
     if owner != rustix::process::geteuid().as_raw() {
         return Err(fail(format!(

@@ -13,7 +13,7 @@ use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
 use crate::words::parse_duration;
-use crate::{block_on, note};
+use crate::{block_on, notice};
 use kvs_client::api::Revocation;
 use kvs_client::api::request::RevokeBody;
 use kvs_core::model::{Timestamp, duration};
@@ -120,10 +120,10 @@ pub(crate) fn token(
     out: &mut Output<'_>,
 ) -> Result {
     match command {
-        TokenCommand::Key { file, force } => key(file, *force, out),
+        TokenCommand::Key { file, force } => write_key_pair(file, *force, out),
         TokenCommand::New(args) => new(args, out),
         TokenCommand::Renew(args) => renew(args, out),
-        TokenCommand::Show { shown } => show(shown, out),
+        TokenCommand::Show { shown } => print_token(shown, out),
         TokenCommand::Revoke { revoked, jti } => {
             let jti =
                 jti.clone().map_or_else(|| id_of(revoked.as_deref().unwrap_or_default()), Ok)?;
@@ -138,7 +138,7 @@ pub(crate) fn make_keys() -> Result<(String, String)> {
         .map_err(|error| CliError::Usage(format!("cannot generate a key pair: {error}")))
 }
 
-fn key(file: &Path, force: bool, out: &mut Output<'_>) -> Result {
+fn write_key_pair(file: &Path, force: bool, out: &mut Output<'_>) -> Result {
     let public = file.with_extension("pub.pem");
     let (private_pem, public_pem) = make_keys()?;
     files::write_pair((&public, &public_pem), (file, &private_pem), force)?;
@@ -172,7 +172,7 @@ fn renew(args: &Renew, out: &mut Output<'_>) -> Result {
 fn read_key(file: &Path) -> Result<SigningKey> {
     let key = SigningKey::read(file).map_err(CliError::usage)?;
     if let Some(problem) = readable_by_others(file) {
-        note(&problem);
+        notice(&problem);
     }
     Ok(key)
 }
@@ -187,7 +187,7 @@ fn issue(
     if lifetime > LIFETIME_MAX {
         let default = duration::format(LIFETIME_MAX);
         let needed = duration::format(lifetime);
-        note(&format!(
+        notice(&format!(
             "nodes will reject this token unless auth.token_lifetime_max is raised from its \
              default of {default} to at least {needed}"
         ));
@@ -211,7 +211,7 @@ fn rfc3339(seconds: u64) -> String {
     Timestamp::saturating(seconds.saturating_mul(1_000_000)).rfc3339()
 }
 
-fn show(token: &str, out: &mut Output<'_>) -> Result {
+fn print_token(token: &str, out: &mut Output<'_>) -> Result {
     let (claims, key) = read_token(token).map_err(CliError::usage)?;
     let iat = rfc3339(claims.iat);
     let exp = rfc3339(claims.exp);

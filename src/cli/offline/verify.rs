@@ -38,13 +38,13 @@ pub(crate) fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<
     let verified =
         verify_all(&engine, keys.as_ref(), &|entries| counter.set(entries), &mut |found| {
             if printed.is_ok() {
-                printed = counter.suspended(|| show(&found, out));
+                printed = counter.suspended(|| print_disagreement(&found, out));
             }
         });
     counter.end();
     printed?;
     let verified = verified.map_err(CliError::usage)?;
-    sum_up(&verified, out)?;
+    print_summary(&verified, out)?;
     match verified.found {
         0 => Ok(()),
         found => Err(CliError::verification(found)),
@@ -57,7 +57,7 @@ fn cluster_keys(file: &Path) -> Result<ClusterKeys> {
 }
 
 /// Finds the database in a data directory.
-pub(crate) fn database(dir: &Path) -> Result<PathBuf, String> {
+pub(crate) fn find_database(dir: &Path) -> Result<PathBuf, String> {
     let database = database_dir(dir).map_err(|error| error.to_string())?;
     if !database.is_dir() {
         return Err(format!(
@@ -75,7 +75,7 @@ pub(crate) fn open(dir: &Path, verb: &str) -> Result<Rocks> {
     let fail = |problem: String| CliError::Usage(format!("cannot {verb}: {problem}"));
     let is_backup = refuse_backup(dir).is_err();
     let open = if is_backup { Rocks::open_backup } else { Rocks::open_unchanged };
-    open(&database(dir).map_err(fail)?, SETTINGS).map_err(|error| match error {
+    open(&find_database(dir).map_err(fail)?, SETTINGS).map_err(|error| match error {
         StorageError::Locked { path } => fail(format!(
             "{path} is in use by another process; stop it, or run `kvs backup` and use the backup"
         )),
@@ -86,7 +86,7 @@ pub(crate) fn open(dir: &Path, verb: &str) -> Result<Rocks> {
     })
 }
 
-fn show(found: &Inconsistency, out: &mut Output<'_>) -> Result {
+fn print_disagreement(found: &Inconsistency, out: &mut Output<'_>) -> Result {
     let Inconsistency { family, key, problem, advice } = found;
     let part = family.name();
     let json = json!({ "part": part, "key": key, "problem": problem, "advice": advice });
@@ -94,7 +94,7 @@ fn show(found: &Inconsistency, out: &mut Output<'_>) -> Result {
     out.json_or_text(json.to_string(), &format!("{part}{name}: {problem}; {advice}"))
 }
 
-fn sum_up(verified: &Verified, out: &mut Output<'_>) -> Result {
+fn print_summary(verified: &Verified, out: &mut Output<'_>) -> Result {
     let Verified { counts, revisions, values, expiring, requests, changes, reports, .. } =
         *verified;
     let fingerprint = verified.fingerprint.map(|print| blake3::Hash::from_bytes(print).to_hex());

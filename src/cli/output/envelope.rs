@@ -46,7 +46,7 @@ pub(crate) fn value<'a>(
 pub(crate) fn preview(value: Option<&[u8]>, deleted: bool, chars_max: usize) -> String {
     match value.map(str::from_utf8) {
         _ if deleted => "(deleted)".to_owned(),
-        Some(Ok(text)) => start(text, chars_max),
+        Some(Ok(text)) => abbreviate(text, chars_max),
         Some(Err(_)) => "(not text)".to_owned(),
         None => "(omitted)".to_owned(),
     }
@@ -79,7 +79,7 @@ impl EnvelopeExt for Envelope<'_> {
 }
 
 /// Escapes control characters and truncates `text` to `chars_max` characters plus an ellipsis.
-pub(crate) fn start(text: &str, chars_max: usize) -> String {
+pub(crate) fn abbreviate(text: &str, chars_max: usize) -> String {
     let mut start = String::new();
     let mut left = chars_max;
     for c in text.chars() {

@@ -164,8 +164,8 @@ impl<'a> Output<'a> {
 
     /// Prints a value to a terminal, adding a final newline if needed. Rejects binary data.
     pub(crate) fn text_value(&mut self, value: &[u8], content_type: &str) -> Result {
-        if !std::str::from_utf8(value).is_ok_and(|text| text.chars().all(is_shown)) {
-            let size = size(value.len() as u64);
+        if !std::str::from_utf8(value).is_ok_and(|text| text.chars().all(is_printable)) {
+            let size = format_size(value.len() as u64);
             return Err(CliError::Usage(format!(
                 "the value is not text ({content_type}, {size}); redirect it to a file with \
                  `> FILE`"
@@ -180,7 +180,7 @@ impl<'a> Output<'a> {
     }
 }
 
-fn is_shown(c: char) -> bool {
+fn is_printable(c: char) -> bool {
     !c.is_control() || matches!(c, '\n' | '\r' | '\t')
 }
 
@@ -241,22 +241,22 @@ impl Grid {
     }
 
     /// Right-aligns these columns.
-    pub(crate) fn right(self, right: &'static [&'static str]) -> Self {
+    pub(crate) fn right_align(self, right: &'static [&'static str]) -> Self {
         Self { right, ..self }
     }
 
     /// Never truncates these columns, so that users can copy from them.
-    pub(crate) fn whole(self, whole: &'static [&'static str]) -> Self {
+    pub(crate) fn never_truncate(self, whole: &'static [&'static str]) -> Self {
         Self { whole, ..self }
     }
 
     /// Shortens the UUIDs in these columns on a terminal.
-    pub(crate) fn ids(self, ids: &'static [&'static str]) -> Self {
+    pub(crate) fn shorten_ids(self, ids: &'static [&'static str]) -> Self {
         Self { ids, ..self }
     }
 
     /// Hides these columns unless `visible` is true.
-    pub(crate) fn only_if(mut self, visible: bool, columns: &[&str]) -> Self {
+    pub(crate) fn show_columns_if(mut self, visible: bool, columns: &[&str]) -> Self {
         self.header.retain(|name| visible || !columns.contains(name));
         self
     }
@@ -270,12 +270,12 @@ impl Grid {
         let visible = |row: &Vec<String>| {
             let cells =
                 row.iter().zip(&self.columns).filter(|(_, name)| self.header.contains(name));
-            cells.map(|(cell, _)| cut(printable(cell), CELL_CHARS_MAX)).collect()
+            cells.map(|(cell, _)| truncate(printable(cell), CELL_CHARS_MAX)).collect()
         };
         let rows: Vec<Vec<String>> = rows.iter().map(visible).collect();
         self.widen(&rows);
         if let Some(room) = room {
-            self.narrow(room);
+            self.shrink_to(room);
         }
         let mut table = Table::new();
         table.load_style(presets::NOTHING);
@@ -285,7 +285,7 @@ impl Grid {
         }
         for row in rows {
             let widths = self.widths.iter().map(|&width| usize::from(width));
-            let cells = row.into_iter().zip(widths).map(|(cell, width)| cut(cell, width));
+            let cells = row.into_iter().zip(widths).map(|(cell, width)| truncate(cell, width));
             table.add_row(cells.collect::<Vec<_>>());
         }
         for (column, name) in table.column_iter_mut().zip(&self.header) {
@@ -303,29 +303,27 @@ impl Grid {
     /// Makes each column wide enough for its header and its cells.
     fn widen(&mut self, rows: &[Vec<String>]) {
         if self.widths.is_empty() {
-            self.widths = self.header.iter().map(|name| columns(name)).collect();
+            self.widths = self.header.iter().map(|name| display_width(name)).collect();
         }
         for row in rows {
             for (width, cell) in self.widths.iter_mut().zip(row) {
-                *width = columns(cell).max(*width);
+                *width = display_width(cell).max(*width);
             }
         }
     }
 
     /// Repeatedly shrinks the widest column until the table fits, but never below its header's
     /// width.
-    fn narrow(&mut self, room: u16) {
+    fn shrink_to(&mut self, room: u16) {
         let gaps = usize::from(GAP) * self.widths.len().saturating_sub(1);
         loop {
             let taken: usize = self.widths.iter().map(|&width| usize::from(width)).sum();
             if taken + gaps <= usize::from(room) {
                 return;
             }
-            let widest = self
-                .header
-                .iter()
-                .zip(&mut self.widths)
-                .filter(|(name, width)| !self.whole.contains(name) && **width > columns(name));
+            let widest = self.header.iter().zip(&mut self.widths).filter(|(name, width)| {
+                !self.whole.contains(name) && **width > display_width(name)
+            });
             match widest.max_by_key(|(_, width)| **width) {
                 Some((_, width)) => *width -= 1,
                 None => return,
@@ -335,12 +333,12 @@ impl Grid {
 }
 
 /// Returns the display width of `text`.
-fn columns(text: &str) -> u16 {
+fn display_width(text: &str) -> u16 {
     u16::try_from(text.width()).unwrap_or(u16::MAX)
 }
 
 /// Truncates `text` to `columns_max` columns, including the ellipsis.
-fn cut(text: String, columns_max: usize) -> String {
+fn truncate(text: String, columns_max: usize) -> String {
     if text.width() <= columns_max {
         return text;
     }
@@ -356,7 +354,7 @@ fn cut(text: String, columns_max: usize) -> String {
 }
 
 /// Formats a byte count, e.g. `812 B` or `1.5 KiB`.
-pub(crate) fn size(bytes: u64) -> String {
+pub(crate) fn format_size(bytes: u64) -> String {
     let mut unit = "B";
     let mut whole = bytes;
     let mut tenths = 0;
@@ -432,7 +430,7 @@ mod tests {
     #[test]
     fn tables_align_without_borders_and_without_wrapping() {
         let long = "x".repeat(300);
-        let mut grid = Grid::new(&["KEY", "SIZE", "TYPE"]).right(&["SIZE"]);
+        let mut grid = Grid::new(&["KEY", "SIZE", "TYPE"]).right_align(&["SIZE"]);
         let text = grid.page(&rows(&[["a", "10 B", "t"], [&long, "7 B", "u v"]]), None);
         let pad = " ".repeat(297);
         let expected = format!("KEY{pad}  SIZE  TYPE\na  {pad}  10 B  t\n{long}   7 B  u v");
@@ -441,7 +439,7 @@ mod tests {
 
     #[test]
     fn a_second_page_keeps_the_columns_and_shows_no_header() {
-        let mut grid = Grid::new(&["KEY", "SIZE", "TYPE"]).right(&["SIZE"]);
+        let mut grid = Grid::new(&["KEY", "SIZE", "TYPE"]).right_align(&["SIZE"]);
         let _ = grid.page(&rows(&[["four", "1", "t"]]), None);
         assert_eq!(grid.page(&rows(&[["a", "2", "t"]]), None), "a        2  t");
     }
@@ -450,7 +448,8 @@ mod tests {
     fn a_table_is_cut_to_the_terminal() {
         let key = "k".repeat(36);
         let value = "日本".repeat(30);
-        let mut grid = Grid::new(&["KEY", "SIZE", "VALUE"]).right(&["SIZE"]).whole(&["KEY"]);
+        let mut grid =
+            Grid::new(&["KEY", "SIZE", "VALUE"]).right_align(&["SIZE"]).never_truncate(&["KEY"]);
         let text = grid.page(&rows(&[[&key, "10 B", &value], ["a", "1 B", "x"]]), Some(60));
         for line in text.lines() {
             assert!(line.width() <= 60, "{} columns: {line}", line.width());
@@ -458,7 +457,8 @@ mod tests {
         assert!(text.contains(&key) && text.contains("日本...") && text.contains("SIZE"), "{text}");
         // Later pages fit too, and protected columns overflow instead of being truncated.
         assert!(grid.page(&rows(&[["b", "2 B", &value]]), Some(60)).width() <= 60);
-        let mut grid = Grid::new(&["KEY", "SIZE", "VALUE"]).right(&["SIZE"]).whole(&["KEY"]);
+        let mut grid =
+            Grid::new(&["KEY", "SIZE", "VALUE"]).right_align(&["SIZE"]).never_truncate(&["KEY"]);
         assert!(grid.page(&rows(&[[&key, "1 B", "long value"]]), Some(10)).contains(&key));
     }
 
@@ -479,7 +479,7 @@ mod tests {
             (16 << 20, "16.0 MiB"),
             (u64::MAX, "16777215.9 TiB"),
         ] {
-            assert_eq!(size(bytes), text);
+            assert_eq!(format_size(bytes), text);
         }
     }
 

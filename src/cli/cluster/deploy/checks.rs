@@ -38,14 +38,14 @@ pub(super) struct Host<'a> {
     pub record: Record,
 }
 
-fn record(files: &Files) -> Option<Record> {
+fn read_record(files: &Files) -> Option<Record> {
     serde_json::from_str(files.get(RECORD)?).ok()
 }
 
 impl<'a> Host<'a> {
     pub(super) fn new(node: &'a Node, facts: &Facts, keys: &Keys) -> Self {
         let mut host = Self { node, facts: facts.clone(), record: Record::default() };
-        if let Some(record) = record(&facts.files) {
+        if let Some(record) = read_record(&facts.files) {
             host.record = record;
         } else if host.is_installed() && facts.files.contains_key("ca.pem") {
             // `kvs cluster init` writes no record. Assume that the host got what the keys had when they
@@ -56,7 +56,7 @@ impl<'a> Host<'a> {
             host.record.installed.extend(first.map(|(id, it)| (id.clone(), it.credential.clone())));
         }
         // A step was interrupted. It has installed exactly those files that are no longer staged.
-        if let Some(mut next) = record(&facts.staged) {
+        if let Some(mut next) = read_record(&facts.staged) {
             let (had, staged) = (&host.record.installed, ledger::credentials(&facts.staged, ""));
             next.installed.retain(|id, _| had.contains_key(id) || !staged.contains_key(id));
             host.record = next;
@@ -91,7 +91,7 @@ impl<'a> Host<'a> {
     /// member knows of the theft, and proves a move with its private key.
     pub(super) fn may_be_stolen(&self, keys: &Keys) -> bool {
         let (name, theirs) = (&self.node.name, &self.record.ledger);
-        (keys.ledger.suspects(self.node) && !self.has_current_key(keys))
+        (keys.ledger.may_be_stolen(self.node) && !self.has_current_key(keys))
             || (keys.ledger.was_stolen(name) && theirs.revision > 0 && !theirs.was_stolen(name))
     }
 
@@ -104,7 +104,7 @@ impl<'a> Host<'a> {
     fn may_be_unnamed_thief(&self, keys: &Keys) -> bool {
         let Node { name, ssh, .. } = self.node;
         keys.ledger.was_stolen(THIEF)
-            && keys.ledger.knows(name)
+            && keys.ledger.has_had_certificate(name)
             && keys.ledger.hosts.get(name) != Some(ssh)
             && !self.has_current_key(keys)
     }
@@ -136,7 +136,7 @@ impl<'a> Host<'a> {
         let differences = self.record.differences(&self.credentials(), &keys.ledger);
         let theirs = &self.record.ledger;
         let stolen = inventory.nodes.iter().find(|node| {
-            theirs.suspects(node)
+            theirs.may_be_stolen(node)
                 && theirs.thefts(&node.name).any(|id| !keys.ledger.entries.contains_key(id))
         });
         let is_final = stolen.is_some()
@@ -153,7 +153,7 @@ impl<'a> Host<'a> {
             return unfit.map(Objection::ToHost);
         }
         let mut lines = self.explain(&differences, is_final, keys);
-        lines.extend(stolen.map(|node| format!("says that {}", banned(&node.name))));
+        lines.extend(stolen.map(|node| format!("says that {}", banned_message(&node.name))));
         Some(Objection::ToKeys(lines))
     }
 
@@ -172,8 +172,8 @@ impl<'a> Host<'a> {
         } else if cluster.is_none() || cluster == keys.cluster() {
             return None;
         } else if keys.cluster().is_none() {
-            format!("is a member of a cluster, but {}", no_keys(keys))
-        } else if situation.views().any(|node| node.cluster == keys.cluster()) {
+            format!("is a member of a cluster, but {}", no_keys_message(keys))
+        } else if situation.node_facts().any(|node| node.cluster == keys.cluster()) {
             "belongs to another cluster than the other hosts; correct its line in the inventory. If \
              that cluster no longer needs the host, stop kvs there, and move /etc/kvs and \
              /var/lib/kvs/data away"
@@ -193,8 +193,10 @@ impl<'a> Host<'a> {
         let replaces_data = [Command::Restore, Command::Uninstall].contains(&order.command);
         let has_other_data = self.has_other_data() && order.command != Command::Restore;
         let was_member = || {
-            let mut records = situation.facts.values().flatten().filter_map(|it| record(&it.files));
-            keys.ledger.knows(name) || records.any(|it| it.ledger.knows(name))
+            let mut records =
+                situation.facts.values().flatten().filter_map(|it| read_record(&it.files));
+            keys.ledger.has_had_certificate(name)
+                || records.any(|it| it.ledger.has_had_certificate(name))
         };
         Some(if has_other_data && (self.facts.is_active || !was_member()) {
             format!(
@@ -292,19 +294,19 @@ impl<'a> Host<'a> {
     }
 }
 
-pub(super) fn banned(name: &str) -> String {
+pub(super) fn banned_message(name: &str) -> String {
     format!(
         "{name} was removed as stolen; delete its line from the inventory. A new machine needs a \
          new name"
     )
 }
 
-pub(super) fn no_keys(keys: &Keys) -> String {
+pub(super) fn no_keys_message(keys: &Keys) -> String {
     let place = &keys.place;
     format!("{place} has no keys; point `keys` in the inventory at a copy or, {IF_KEYS_ARE_LOST}")
 }
 
-/// Says what to do if the look at a host has failed for a reason that leaves its node unharmed.
+/// Says what to do if gathering facts has failed for a reason that leaves the node unharmed.
 pub(super) fn login_advice(situation: &Situation, name: &str) -> Option<String> {
     let why = situation.facts.get(name)?.as_ref().err()?;
     let (login, ssh) = (&situation.inventory.login, &situation.inventory.node(name)?.ssh);
@@ -330,11 +332,13 @@ pub(super) fn login_advice(situation: &Situation, name: &str) -> Option<String> 
 pub(super) const LOCK_OUT: &str = "run: deploy/cluster.sh rotate-certs, and then rotate-gossip-key";
 
 /// Says what to do about a node that a command cannot use.
-pub(super) fn if_missing(situation: &Situation, keys: &Keys, name: &str) -> String {
-    let is_listed = situation.views().flat_map(|node| &node.members).any(|it| it == name);
+pub(super) fn missing_node_advice(situation: &Situation, keys: &Keys, name: &str) -> String {
+    let is_listed = situation.node_facts().flat_map(|node| &node.members).any(|it| it == name);
     match login_advice(situation, name) {
         Some(advice) => advice,
-        None if keys.ledger.knows(name) || keys.has_member(name) || is_listed => if_gone(name),
+        None if keys.ledger.has_had_certificate(name) || keys.has_member(name) || is_listed => {
+            removal_advice(name)
+        }
         None => {
             format!("Check that {name} is up and has that address, or take it out of the inventory")
         }
@@ -342,7 +346,7 @@ pub(super) fn if_missing(situation: &Situation, keys: &Keys, name: &str) -> Stri
 }
 
 /// Says how to remove a member that will not come back.
-pub(super) fn if_gone(name: &str) -> String {
+pub(super) fn removal_advice(name: &str) -> String {
     format!(
         "If it is gone for good, run: deploy/cluster.sh remove {name} --dead (or --stolen, if \
          somebody else may have its disk)"
@@ -350,7 +354,7 @@ pub(super) fn if_gone(name: &str) -> String {
 }
 
 pub(super) fn not_in_inventory(name: &str) -> String {
-    format!("the inventory lacks the member {name}; add its line. {}", if_gone(name))
+    format!("the inventory lacks the member {name}; add its line. {}", removal_advice(name))
 }
 
 /// Says why the keys may belong to other hosts than these, or be out of date without a host showing it.
@@ -386,9 +390,9 @@ pub(super) fn why_keys_are_for_other_hosts(
 }
 
 /// Returns the members that the keys or any node know of, and that the inventory leaves out.
-pub(super) fn unlisted(situation: &Situation, keys: &Keys) -> BTreeSet<String> {
+pub(super) fn unlisted_members(situation: &Situation, keys: &Keys) -> BTreeSet<String> {
     let cluster = keys.cluster();
-    let ours = situation.views().filter(|node| node.cluster == cluster);
+    let ours = situation.node_facts().filter(|node| node.cluster == cluster);
     let all = ours.flat_map(|node| &node.members).chain(keys.ledger.hosts.keys());
     let is_unlisted = |name: &&String| {
         situation.inventory.node(name).is_none()
@@ -401,5 +405,5 @@ pub(super) fn unlisted(situation: &Situation, keys: &Keys) -> BTreeSet<String> {
 /// Whether a command has removed this host, and it has not rejoined. The nodes may list it all the
 /// same, because gossip needs no certificate.
 pub(super) fn stays_removed(situation: &Situation, keys: &Keys, name: &str) -> bool {
-    keys.ledger.knows(name) && !keys.has_member(name) && !situation.is_connected(name)
+    keys.ledger.has_had_certificate(name) && !keys.has_member(name) && !situation.is_connected(name)
 }

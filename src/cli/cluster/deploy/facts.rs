@@ -1,5 +1,4 @@
-//! The facts about a host, as found by a *look* (an inspection of the host). `do_look` in `host.sh`
-//! prints them.
+//! The facts that are gathered about a host. `do_look` in `host.sh` prints them.
 //!
 //! A query that failed is recorded as a failure, so that it is never mistaken for the answer "no".
 
@@ -85,7 +84,7 @@ impl Quorum {
 }
 
 impl Facts {
-    /// Returns `None` unless the look has run to its end.
+    /// Returns `None` unless the output is complete.
     pub(super) fn parse(answer: &str) -> Option<Self> {
         let mut facts = Self::default();
         for line in answer.lines() {
@@ -158,7 +157,7 @@ impl Site {
     fn of(site: SiteStatus) -> Self {
         let SiteStatus { name, public_key, read, write, mut hubs, state, last_contact_at, .. } =
             site;
-        let (read, write) = (site::prefixes(&read), site::prefixes(&write));
+        let (read, write) = (site::format_prefixes(&read), site::format_prefixes(&write));
         hubs.sort();
         let hubs = hubs.join(", ");
         let access = format!("read: {read}; write: {write}; hubs: {hubs}; key: {public_key}");

@@ -13,7 +13,7 @@ use rustls::sign::CertifiedKey;
 use uuid::Uuid;
 
 use super::ledger::{self, Credential, Credentials, Entry, Ledger};
-use super::{Changes, Files, IF_KEYS_ARE_LOST, refused};
+use super::{Changes, Files, IF_KEYS_ARE_LOST, refusal};
 use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
 use crate::offline::identity::{CHAIN, check_name, hosts_in, new_secret};
@@ -44,7 +44,7 @@ pub(crate) struct Keys {
     /// The directory's path, with a `/` at its end.
     pub place: String,
     pub files: Files,
-    /// As of the last [`Self::record`].
+    /// As of the last [`Self::update_ledger`].
     pub ledger: Ledger,
     /// The thefts whose lockout is not complete.
     stolen: Credentials,
@@ -74,7 +74,7 @@ impl Keys {
     pub(crate) fn new(place: String, files: Files) -> Result<Self> {
         let ledger = files.get(LEDGER).map(|text| serde_json::from_str(text)).transpose();
         let ledger: Option<Ledger> = ledger.map_err(|error| {
-            refused(format!("{place}{LEDGER} is damaged ({error}); restore it from a backup"))
+            refusal(format!("{place}{LEDGER} is damaged ({error}); restore it from a backup"))
         })?;
         let mut keys = Self { place, files, ..Self::default() };
         if let Some(ledger) = ledger {
@@ -93,10 +93,10 @@ impl Keys {
         self.files.get(name).map_or("", String::as_str)
     }
 
-    fn need(&self, name: &str) -> Result<&str> {
+    fn require(&self, name: &str) -> Result<&str> {
         let place = &self.place;
         let missing =
-            || refused(format!("{place}{name} is missing; put it back or, {IF_KEYS_ARE_LOST}"));
+            || refusal(format!("{place}{name} is missing; put it back or, {IF_KEYS_ARE_LOST}"));
         self.files.get(name).map(String::as_str).ok_or_else(missing)
     }
 
@@ -105,8 +105,8 @@ impl Keys {
     }
 
     fn secret(&self) -> Result<Secret> {
-        let secret = Secret::parse(self.need(SECRET)?);
-        secret.map_err(|error| refused(format!("{}{SECRET}: {error}", self.place)))
+        let secret = Secret::parse(self.require(SECRET)?);
+        secret.map_err(|error| refusal(format!("{}{SECRET}: {error}", self.place)))
     }
 
     /// Returns the cluster that these keys belong to, unless they have yet to be made.
@@ -135,7 +135,7 @@ impl Keys {
 
     /// Returns the names and addresses in a node's certificate that the inventory does not ask for.
     pub(crate) fn old_names(&self, node: &Node, shared: &[String]) -> Vec<String> {
-        let wanted = [node.hosts(shared), vec![node.name.clone()]].concat();
+        let wanted = [node.certificate_hosts(shared), vec![node.name.clone()]].concat();
         let mut names = hosts_in(self.text(&format!("{}.pem", node.name)));
         names.retain(|name| !certificate::contains_name(&wanted, name));
         names
@@ -176,7 +176,7 @@ impl Keys {
     }
 
     /// Enters the current files in the ledger, unless there are none yet.
-    pub(crate) fn record(&mut self, changed_by: &str) -> Result {
+    pub(crate) fn update_ledger(&mut self, changed_by: &str) -> Result {
         if !self.has(SECRET) && self.ledger.entries.is_empty() {
             return Ok(());
         }
@@ -189,7 +189,7 @@ impl Keys {
             held.extend(ledger::credentials(&own.into(), name));
         }
         self.ledger.update(&held, changed_by).map_err(|Entry { credential, retired, .. }| {
-            refused(format!(
+            refusal(format!(
                 "{} has {credential} again, which revision {} retired; delete its files, or use \
                  the latest copy of the directory",
                 self.place,
@@ -203,15 +203,15 @@ impl Keys {
     /// A file that is lost or damaged must not pass for a credential that is to be retired.
     fn check_files(&self) -> Result {
         self.secret()?;
-        let damaged = |name: &str| refused(format!("{}{name} is damaged", self.place));
-        certificate::describe_all(self.need(CA)?).map_err(|_| damaged(CA))?;
+        let damaged = |name: &str| refusal(format!("{}{name} is damaged", self.place));
+        certificate::describe_all(self.require(CA)?).map_err(|_| damaged(CA))?;
         for name in self.token_keys().map(|key| format!("{key}.pub.pem")) {
             let blocks = pem::parse_many(self.text(&name)).unwrap_or_default();
             if !matches!(blocks.as_slice(), [only] if only.tag() == "PUBLIC KEY") {
                 return Err(damaged(&name));
             }
             if !name.chars().all(|c| c == ' ' || c.is_ascii_graphic()) {
-                return Err(refused(format!("give {}{name} a name in plain ASCII", self.place)));
+                return Err(refusal(format!("give {}{name} a name in plain ASCII", self.place)));
             }
         }
         Ok(())
@@ -229,7 +229,12 @@ impl Keys {
 
     /// Creates what is missing, and reissues each certificate that is due or no longer fits.
     /// Clients also reach the nodes at the `shared` hosts.
-    pub(crate) fn complete(&mut self, nodes: &[Node], shared: &[String], clock: &Clock) -> Result {
+    pub(crate) fn create_or_renew(
+        &mut self,
+        nodes: &[Node],
+        shared: &[String],
+        clock: &Clock,
+    ) -> Result {
         if !self.has(CA) {
             self.make_ca(CA, CA_KEY, clock)?;
         }
@@ -240,8 +245,9 @@ impl Keys {
             self.replace_token_key()?;
         }
         for node in nodes {
-            let is_covered = node.hosts(shared).iter().all(|host| self.covers(&node.name, host));
-            if !is_covered || self.is_good(&node.name, clock) != Some(true) {
+            let is_covered =
+                node.certificate_hosts(shared).iter().all(|host| self.covers(&node.name, host));
+            if !is_covered || self.is_certificate_current(&node.name, clock) != Some(true) {
                 self.issue(node, shared, clock)?;
             }
         }
@@ -249,17 +255,17 @@ impl Keys {
     }
 
     /// Whether peers accept the node's certificate, and a renewal is not due or would not help.
-    fn is_good(&self, name: &str, clock: &Clock) -> Option<bool> {
-        let chain = ders(self.text(&format!("{name}.pem")));
+    fn is_certificate_current(&self, name: &str, clock: &Clock) -> Option<bool> {
+        let chain = parse_certificates(self.text(&format!("{name}.pem")));
         let key = PrivateKeyDer::from_pem_slice(self.text(&format!("{name}-key.pem")).as_bytes());
         CertifiedKey::from_der(chain.clone(), key.ok()?, &provider()).ok()?;
         let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(ders(self.text(CA)));
+        roots.add_parsable_certificates(parse_certificates(self.text(CA)));
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider());
         let (own, rest) = chain.split_first()?;
         verifier.build().ok()?.verify_client_cert(own, rest, unix_time(clock.now())).ok()?;
         let (_, end) = certificate::validity(own).ok()?;
-        let ends_with_ca = ca_expiry(&chain, &ders(self.text(CA)))? <= end;
+        let ends_with_ca = ca_expiry(&chain, &parse_certificates(self.text(CA)))? <= end;
         Some(ends_with_ca || end.since(clock.now()) >= RENEW_BEFORE)
     }
 
@@ -273,17 +279,18 @@ impl Keys {
     pub(crate) fn issue_only(&mut self, node: &Node, others: &[String], clock: &Clock) -> Result {
         let name = &node.name;
         if self.ledger.bans(name) {
-            return Err(refused(format!("{name} was removed as stolen; choose a new name")));
+            return Err(refusal(format!("{name} was removed as stolen; choose a new name")));
         }
-        if self.ca_end().is_some_and(|end| end <= clock.now()) {
-            return Err(refused(format!(
+        if self.ca_expiry().is_some_and(|end| end <= clock.now()) {
+            return Err(refusal(format!(
                 "the CA in {} has expired; {REPLACE_CA_ADVICE}",
                 self.place
             )));
         }
-        let hosts = node.hosts(others);
-        let made = certificate::make_node(clock, self.text(CA), self.need(CA_KEY)?, name, &hosts);
-        let (cert, key) = made.map_err(|error| refused(format!("{}: {error}", self.place)))?;
+        let hosts = node.certificate_hosts(others);
+        let made =
+            certificate::make_node(clock, self.text(CA), self.require(CA_KEY)?, name, &hosts);
+        let (cert, key) = made.map_err(|error| refusal(format!("{}: {error}", self.place)))?;
         self.put(&format!("{name}.pem"), cert + self.text(CHAIN));
         self.put(&format!("{name}-key.pem"), key);
         Ok(())
@@ -333,13 +340,15 @@ impl Keys {
     }
 
     /// Returns when the last of the trusted CAs expires.
-    pub(crate) fn ca_end(&self) -> Option<Timestamp> {
-        let all = ders(self.text(CA));
+    pub(crate) fn ca_expiry(&self) -> Option<Timestamp> {
+        let all = parse_certificates(self.text(CA));
         all.iter().filter_map(|der| certificate::validity(der).ok()).map(|(_, end)| end).max()
     }
 
     pub(crate) fn is_rotating(&self) -> bool {
-        ders(self.text(NEW_CA)).first().is_some_and(|new| ders(self.text(CA)).contains(new))
+        parse_certificates(self.text(NEW_CA))
+            .first()
+            .is_some_and(|new| parse_certificates(self.text(CA)).contains(new))
     }
 
     /// Notes a theft, and creates a CA that the thief cannot have a certificate from.
@@ -350,7 +359,7 @@ impl Keys {
     /// Prepares to overwrite a host that has the credentials `found`. What is unknown here counts as
     /// retired, so that whoever has put it there cannot do so again. But the keys learn of the host's
     /// thefts and members, because later revocations depend on both.
-    pub(crate) fn overrule(
+    pub(crate) fn prepare_overwrite(
         &mut self,
         theirs: &Ledger,
         found: Credentials,
@@ -375,7 +384,7 @@ impl Keys {
             }
             self.ledger.add_retired(id, credential);
         }
-        self.record(changed_by)?;
+        self.update_ledger(changed_by)?;
         for (name, ssh) in theirs.hosts.iter().filter(|(name, _)| certified.contains(name)) {
             let knows_thefts = self.ledger.thefts(name).all(|id| theirs.entries.contains_key(id));
             if knows_thefts && check_name(name).is_ok() {
@@ -400,7 +409,7 @@ impl Keys {
             self.make_new_ca(clock)?;
         }
         let old = (self.text(CA), self.text(CA_KEY));
-        let new = (self.text(NEW_CA), self.need(NEW_CA_KEY)?);
+        let new = (self.text(NEW_CA), self.require(NEW_CA_KEY)?);
         if vouches && old.1 != new.1 {
             let chain = certificate::cross_sign(clock, old, new, self.text(CHAIN));
             self.files.extend(chain.map(|chain| (NEW_CHAIN.to_owned(), chain)));
@@ -430,7 +439,7 @@ impl Keys {
         shared: &[String],
         clock: &Clock,
     ) -> Result {
-        self.put(CA_KEY, self.need(NEW_CA_KEY)?.to_owned());
+        self.put(CA_KEY, self.require(NEW_CA_KEY)?.to_owned());
         self.files.remove(CHAIN);
         self.files.extend(self.files.get(NEW_CHAIN).map(|chain| (CHAIN.into(), chain.clone())));
         nodes.iter().try_for_each(|node| self.issue(node, shared, clock))
@@ -446,6 +455,6 @@ impl Keys {
     }
 }
 
-fn ders(pem: &str) -> Vec<CertificateDer<'static>> {
+fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect()
 }

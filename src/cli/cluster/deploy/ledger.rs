@@ -165,7 +165,7 @@ impl Ledger {
     }
 
     /// Whether a node of this name has ever had a certificate.
-    pub(crate) fn knows(&self, name: &str) -> bool {
+    pub(crate) fn has_had_certificate(&self, name: &str) -> bool {
         let certificate = Credential::Certificate { node: name.to_owned() };
         self.entries.values().any(|entry| entry.credential == certificate) || self.was_stolen(name)
     }
@@ -189,7 +189,7 @@ impl Ledger {
     }
 
     /// Whether this line of an inventory may lead to a stolen host.
-    pub(crate) fn suspects(&self, node: &Node) -> bool {
+    pub(crate) fn may_be_stolen(&self, node: &Node) -> bool {
         self.was_stolen(&node.name) && self.hosts.get(&node.name) != Some(&node.ssh)
     }
 

@@ -30,7 +30,7 @@ pub(crate) use self::keys::Keys;
 use super::inventory::Inventory;
 use crate::error::{CliError, Result};
 use crate::offline::files;
-use crate::serve::pair;
+use crate::serve::parse_key_value;
 use kvs_runtime::clock::Clock;
 
 /// Rises whenever the functions of the script change, because a plan calls them.
@@ -63,7 +63,7 @@ pub(crate) struct Plan {
     #[arg(long)]
     patience: u32,
     /// The binary for an architecture
-    #[arg(long = "program", value_name = "ARCHITECTURE=FILE", value_parser = pair)]
+    #[arg(long = "program", value_name = "ARCHITECTURE=FILE", value_parser = parse_key_value)]
     programs: Vec<(String, String)>,
     /// Only print the steps
     #[arg(long)]
@@ -174,19 +174,19 @@ struct Situation {
     keys: Keys,
     /// By architecture. Only the commands that install one need them.
     programs: BTreeMap<String, Program>,
-    /// By node, with the reason if a look has failed. Empty before the first look.
+    /// By node, with the reason if gathering has failed. Empty for the first plan.
     facts: BTreeMap<String, Result<Facts, String>>,
 }
 
 impl Situation {
     /// Returns what the nodes that have answered say.
-    fn views(&self) -> impl Iterator<Item = &NodeFacts> {
+    fn node_facts(&self) -> impl Iterator<Item = &NodeFacts> {
         self.facts.values().flatten().flat_map(|facts| &facts.node)
     }
 
     /// Whether any node has a connection to this member.
     fn is_connected(&self, name: &str) -> bool {
-        self.views().flat_map(|node| &node.connected).any(|member| member == name)
+        self.node_facts().flat_map(|node| &node.connected).any(|member| member == name)
     }
 }
 
@@ -244,12 +244,12 @@ fn absolute(path: &Path) -> Result<PathBuf> {
     std::path::absolute(path).map_err(CliError::file("find", path))
 }
 
-fn refused(message: impl Into<String>) -> CliError {
+fn refusal(message: impl Into<String>) -> CliError {
     CliError::Failed { code: "refused", message: message.into() }
 }
 
 /// Quotes a word for the shell, if it needs that.
-fn quote(word: &str) -> String {
+fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "+,-./:=@_".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         return word.to_owned();

@@ -7,7 +7,7 @@ use super::checks::{self, Host, Objection};
 use super::facts::Facts;
 use super::keys::Keys;
 use super::step::Step;
-use super::{Situation, absolute, quote};
+use super::{Situation, absolute, shell_quote};
 use crate::cluster::inventory::Node;
 use kvs_core::model::duration;
 use kvs_core::model::member::{REPLACE_CA_ADVICE, REPLACE_CA_BEFORE};
@@ -40,7 +40,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
                 steps.push(Step::Say(format!(
                     "{:<12} {}",
                     "",
-                    checks::if_missing(situation, keys, name)
+                    checks::missing_node_advice(situation, keys, name)
                 )));
                 troubled.push(name.as_str());
                 continue;
@@ -60,7 +60,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
             ));
         }
         // The host has tried only its own address, not a public one or a balancer's.
-        let mut names = node.hosts(&situation.inventory.balancers).into_iter();
+        let mut names = node.certificate_hosts(&situation.inventory.balancers).into_iter();
         if let Some(lacking) = names.find(|it| notes.is_empty() && !keys.covers(name, it)) {
             notes.push(format!("has no certificate for {lacking}; run: deploy/cluster.sh up"));
         }
@@ -87,15 +87,20 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         notes.extend(warnings.filter(|it| !is_about_removed_host(it)).cloned());
         steps.extend(notes.iter().map(|note| Step::Say(format!("{:<12} {note}", ""))));
     }
-    steps.extend(unfinished(keys).into_iter().chain(odd_voters(situation, keys)).map(Step::Warn));
-    let unlisted = checks::unlisted(situation, keys);
+    steps.extend(
+        unfinished_rotation(keys)
+            .into_iter()
+            .chain(voter_warnings(situation, keys))
+            .map(Step::Warn),
+    );
+    let unlisted = checks::unlisted_members(situation, keys);
     for name in &unlisted {
         let (state, advice) = if checks::stays_removed(situation, keys, name) {
-            ("removed, but the nodes still list it", if_still_listed(keys, name))
+            ("removed, but the nodes still list it", still_listed_advice(keys, name))
         } else {
             (
                 "a member, but not in the inventory",
-                format!("Add its line. {}", checks::if_gone(name)),
+                format!("Add its line. {}", checks::removal_advice(name)),
             )
         };
         steps.push(row([name, "-", "-", "-", "-", "-", state]));
@@ -108,7 +113,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
     steps
 }
 
-fn if_still_listed(keys: &Keys, name: &str) -> String {
+fn still_listed_advice(keys: &Keys, name: &str) -> String {
     let lock_out = if keys.ledger.removed_but_trusted().contains(name) {
         "rotate-certs, and then with rotate-gossip-key"
     } else {
@@ -118,7 +123,7 @@ fn if_still_listed(keys: &Keys, name: &str) -> String {
 }
 
 /// Names a lockout or a rotation that has yet to be completed.
-pub(super) fn unfinished(keys: &Keys) -> Option<String> {
+pub(super) fn unfinished_rotation(keys: &Keys) -> Option<String> {
     let what = match keys.stolen().as_slice() {
         [] if keys.is_rotating() => "the CA has only partly been replaced".to_owned(),
         [] => return None,
@@ -128,7 +133,7 @@ pub(super) fn unfinished(keys: &Keys) -> Option<String> {
 }
 
 /// Names the voters that are not in the inventory, and says if there could be more.
-fn odd_voters(situation: &Situation, keys: &Keys) -> Vec<String> {
+fn voter_warnings(situation: &Situation, keys: &Keys) -> Vec<String> {
     let known = situation.facts.values().flatten().filter_map(|facts| facts.quorum.known());
     let Some(status) = known.max_by_key(|it| (it.generation, it.epoch)) else { return vec![] };
     let inventory = &situation.inventory;
@@ -160,7 +165,7 @@ pub(super) fn old_names(situation: &Situation, keys: &Keys) -> Vec<Step> {
 }
 
 /// Lists what outlasts a rotation. It merges all answers, because a member may be cut off.
-pub(super) fn access(situation: &Situation, keys: &Keys) -> Vec<Step> {
+pub(super) fn access_report(situation: &Situation, keys: &Keys) -> Vec<Step> {
     let mut lines = vec![
         "A rotation does not undo what a thief has set up. After a leak, check this list, as in \
          \"Credentials are compromised\" in deploy/docs/RUNBOOKS.md:"
@@ -188,25 +193,26 @@ pub(super) fn access(situation: &Situation, keys: &Keys) -> Vec<Step> {
     {
         lines.push(format!("{name:<12} cannot be reached, and may know of more: {why}"));
     }
-    let warnings = unfinished(keys).map(Step::Warn);
+    let warnings = unfinished_rotation(keys).map(Step::Warn);
     lines.into_iter().map(Step::Say).chain(warnings).collect()
 }
 
 pub(super) fn ca_warning(keys: &Keys, clock: &Clock) -> Option<Step> {
-    let end = keys.ca_end().filter(|end| end.since(clock.now()) < REPLACE_CA_BEFORE)?;
+    let end = keys.ca_expiry().filter(|end| end.since(clock.now()) < REPLACE_CA_BEFORE)?;
     Some(Step::Warn(format!("the CA expires on {:.10}; {REPLACE_CA_ADVICE}", end.rfc3339())))
 }
 
 /// Returns the commands for a first request, which can be pasted into a shell.
-pub(super) fn first_request(situation: &Situation, keys: &Keys, clock: &Clock) -> Vec<Step> {
+pub(super) fn example_commands(situation: &Situation, keys: &Keys, clock: &Clock) -> Vec<Step> {
     let Situation { order, inventory, .. } = situation;
     let mut signers = keys.token_keys().map(|name| format!("{name}.key"));
     let Some(signer) = signers.find(|file| keys.files.contains_key(file)) else { return vec![] };
     let dir = absolute(&inventory.keys).unwrap_or_default();
-    let [ca, signer] = ["ca.pem", &signer].map(|name| quote(&dir.join(name).to_string_lossy()));
-    let urls = quote(&inventory.nodes.iter().map(Node::url).collect::<Vec<_>>().join(","));
+    let [ca, signer] =
+        ["ca.pem", &signer].map(|name| shell_quote(&dir.join(name).to_string_lossy()));
+    let urls = shell_quote(&inventory.nodes.iter().map(Node::url).collect::<Vec<_>>().join(","));
     let lifetime = duration::format(FIRST_TOKEN_LIFETIME.min(inventory.token_lifetime_max));
-    let (kvs, mark) = (quote(&order.kvs), u16::from_be_bytes(clock.random()));
+    let (kvs, mark) = (shell_quote(&order.kvs), u16::from_be_bytes(clock.random()));
     let token = format!("{kvs} token new --key {signer} --scope admin --expires {lifetime}");
     vec![
         Step::Say("try a first swap:".to_owned()),

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use super::step::{Action, Call, Question, Step};
-use super::{Changes, Command, Plan, Situation, absolute, quote, write_files};
+use super::step::{Action, Call, ExtraFacts, Step};
+use super::{Changes, Command, Plan, Situation, absolute, shell_quote, write_files};
 use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
 use crate::offline::files;
@@ -24,13 +24,13 @@ struct Script<'a> {
 
 pub(super) fn write(steps: &[Step], situation: &Situation, args: &Plan) -> Result {
     let mut script = Script { situation, args, lines: Vec::new() };
-    // The first plan only looks, and nor does `status` do anything else.
-    let only_looks = situation.facts.is_empty() && situation.order.command != Command::Logs;
-    let is_dry = args.dry_run && !only_looks && situation.order.command != Command::Status;
+    // The first plan only gathers facts, and nor does `status` do anything else.
+    let is_read_only = situation.facts.is_empty() && situation.order.command != Command::Logs;
+    let is_dry = args.dry_run && !is_read_only && situation.order.command != Command::Status;
     for step in steps {
         script.announce(step);
         if !is_dry {
-            script.carry_out(step)?;
+            script.add_commands(step)?;
         }
     }
     if is_dry {
@@ -48,7 +48,7 @@ impl Script<'_> {
         self.lines.push(command_line(words) + "\n");
     }
 
-    fn tell(&mut self, place: &str, text: &str) {
+    fn echo(&mut self, place: &str, text: &str) {
         if !text.is_empty() {
             self.add(&["say", &printable(&format!("{place:<12} {text}"))]);
         }
@@ -58,37 +58,37 @@ impl Script<'_> {
     fn announce(&mut self, step: &Step) {
         match step {
             Step::Warn(text) => self.add(&["warn", &printable(text)]),
-            Step::Detail { node, text } => self.tell(node, text),
+            Step::Detail { node, text } => self.echo(node, text),
             Step::Fail(text) => self.add(&["fail", &printable(text)]),
             Step::Verify(backup) => self.add(&["verify", &backup.to_string_lossy()]),
-            Step::Save { text, .. } => self.tell("here", text),
-            Step::Drop(node) => self.tell("here", &format!("take {node} out of the inventory")),
-            Step::Together(calls) => calls.iter().for_each(|it| self.tell(&it.node, &it.text)),
+            Step::Save { text, .. } => self.echo("here", text),
+            Step::Drop(node) => self.echo("here", &format!("take {node} out of the inventory")),
+            Step::Together(calls) => calls.iter().for_each(|it| self.echo(&it.node, &it.text)),
             Step::Then(Command::Conclude) => {
-                self.tell("all", "check HTTPS and strong keys");
+                self.echo("all", "check HTTPS and strong keys");
             }
             Step::Then(Command::SwitchCa) => {
-                self.tell("all", "switch to the new CA, if every site has learned it");
+                self.echo("all", "switch to the new CA, if every site has learned it");
             }
             _ => {}
         }
     }
 
-    fn carry_out(&mut self, step: &Step) -> Result {
+    fn add_commands(&mut self, step: &Step) -> Result {
         let Situation { keys, order, .. } = self.situation;
         match step {
             Step::Lock if !self.args.dry_run => self.add(&["lock", &keys.place]),
             Step::Say(text) => self.add(&["say", &printable(text)]),
             Step::Confirm { word, warning } => self.add(&["confirm", word, warning]),
             Step::Save { changes, .. } => {
-                let payload = self.payload(changes)?;
+                let payload = self.write_payload(changes)?;
                 self.add(&["save", &payload.to_string_lossy(), &keys.place]);
             }
             Step::Miss(node) => self.add(&["miss", node]),
             Step::Drop(node) => self.add(&["drop", node]),
             Step::Together(calls) => {
-                calls.iter().try_for_each(|call| self.begin(call))?;
-                self.add(&["await", calls.first().map_or("", |call| advice(&call.action))]);
+                calls.iter().try_for_each(|call| self.add_call(call))?;
+                self.add(&["await", calls.first().map_or("", |call| failure_advice(&call.action))]);
             }
             Step::Then(command) => {
                 let name = command.name();
@@ -101,7 +101,7 @@ impl Script<'_> {
     }
 
     /// Writes the files of a step, and the list that says in which order they change.
-    fn payload(&self, changes: &Changes) -> Result<PathBuf> {
+    fn write_payload(&self, changes: &Changes) -> Result<PathBuf> {
         let dir = self.args.out.join(self.lines.len().to_string());
         files::make_dir(&dir)?;
         write_files(&dir.join("files"), changes)?;
@@ -111,10 +111,10 @@ impl Script<'_> {
         Ok(dir)
     }
 
-    fn begin(&mut self, call: &Call) -> Result {
+    fn add_call(&mut self, call: &Call) -> Result {
         let inventory = &self.situation.inventory;
         let Some(node) = inventory.node(&call.node) else { return Ok(()) };
-        let (name, arguments) = host_words(&call.action, node);
+        let (name, arguments) = host_arguments(&call.action, node);
         let (url, patience) = (node.private_url(), self.args.patience.to_string());
         let expected = call.expected.as_deref().unwrap_or("-");
         let mut words = if inventory.login == "root" { vec![] } else { vec!["sudo", "-n"] };
@@ -122,11 +122,11 @@ impl Script<'_> {
         words.extend(arguments.iter().map(String::as_str));
         let usual = if call.is_attempt { "attempt" } else { "call" };
         let (step, dir) = match &call.action {
-            Action::Look(_) => ("look", PathBuf::new()),
+            Action::GatherFacts(_) => ("look", PathBuf::new()),
             Action::Backup { to, .. } => ("download", to.clone()),
             _ if call.expected.is_none() => (usual, PathBuf::new()),
             action => {
-                let payload = self.payload(&call.changes)?;
+                let payload = self.write_payload(&call.changes)?;
                 if let Some(program) = &call.program {
                     link(program, &payload.join("kvs"))?;
                 }
@@ -150,7 +150,7 @@ impl Script<'_> {
 }
 
 fn command_line(words: &[&str]) -> String {
-    words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ")
+    words.iter().map(|word| shell_quote(word)).collect::<Vec<_>>().join(" ")
 }
 
 fn link(target: &Path, at: &Path) -> Result {
@@ -158,19 +158,19 @@ fn link(target: &Path, at: &Path) -> Result {
 }
 
 /// Returns the action's name in `host.sh`, and its arguments.
-fn host_words(action: &Action, node: &Node) -> (&'static str, Vec<String>) {
+fn host_arguments(action: &Action, node: &Node) -> (&'static str, Vec<String>) {
     let words = |first: &[&str], rest: &[String]| {
         first.iter().map(|word| (*word).to_owned()).chain(rest.iter().cloned()).collect()
     };
     match action {
-        Action::Look(Question::Nothing) => ("look", vec![]),
-        Action::Look(Question::Requirements) => {
+        Action::GatherFacts(ExtraFacts::Nothing) => ("look", vec![]),
+        Action::GatherFacts(ExtraFacts::Requirements) => {
             let now = Clock::system().now().seconds().to_string();
             ("look", words(&["install", &node.private, &now], &[]))
         }
-        Action::Look(Question::Sites) => ("look", words(&["sites"], &[])),
-        Action::Look(Question::Access) => ("look", words(&["access"], &[])),
-        Action::Look(Question::Health(peers)) => ("look", words(&["sync"], peers)),
+        Action::GatherFacts(ExtraFacts::Sites) => ("look", words(&["sites"], &[])),
+        Action::GatherFacts(ExtraFacts::Access) => ("look", words(&["access"], &[])),
+        Action::GatherFacts(ExtraFacts::Health(peers)) => ("look", words(&["sync"], peers)),
         Action::Claim => ("claim", vec![]),
         Action::Install { reloads } => ("install", vec![reloads.to_string()]),
         Action::Start => ("start", vec![]),
@@ -194,7 +194,7 @@ fn host_words(action: &Action, node: &Node) -> (&'static str, Vec<String>) {
 }
 
 /// Says what to do if the action fails.
-pub(super) fn advice(action: &Action) -> &'static str {
+pub(super) fn failure_advice(action: &Action) -> &'static str {
     match action {
         Action::Claim => "nothing was changed; once the cause is fixed, run this command again",
         Action::Update { .. } => "no further node was changed",

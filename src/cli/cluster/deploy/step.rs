@@ -36,7 +36,7 @@ pub(super) enum Step {
     /// Calls on different hosts, which run at the same time. The plan ends if one of them fails,
     /// unless that is only an attempt.
     Together(Vec<Call>),
-    /// Plans again, with the facts of the looks so far.
+    /// Plans again, with the facts gathered so far.
     Then(Command),
 }
 
@@ -58,7 +58,7 @@ pub(super) struct Call {
 /// What a host does. `host.sh` has the details.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Action {
-    Look(Question),
+    GatherFacts(ExtraFacts),
     /// Makes this command the only one that may change the host, and discards any staged files.
     Claim,
     /// Replaces files and, with `reloads`, waits until the node uses them.
@@ -99,9 +99,9 @@ pub(super) enum Action {
     Logs,
 }
 
-/// What a look asks, besides the files and the state of the node.
+/// What to gather, besides the files and the state of the node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Question {
+pub(super) enum ExtraFacts {
     Nothing,
     /// Whether a node can be installed, which binary there is, and the sites.
     Requirements,

@@ -9,7 +9,7 @@ use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_
 use crate::data::lines::{ImportLine, ImportedLifetime};
 use crate::data::write::TtlOption;
 use crate::error::Result;
-use crate::output::size;
+use crate::output::format_size;
 use kvs_core::model::Timestamp;
 
 const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
@@ -61,8 +61,8 @@ async fn has_value(client: &Client, mut response: Response, record: &ImportLine)
     }
     let mut rest = &record.value[..];
     loop {
-        let so_far = || size((record.value.len() - rest.len()) as u64);
-        let Some(chunk) = client.chunk(&mut response, so_far).await? else {
+        let so_far = || format_size((record.value.len() - rest.len()) as u64);
+        let Some(chunk) = client.read_chunk(&mut response, so_far).await? else {
             return Ok(rest.is_empty());
         };
         match rest.strip_prefix(&*chunk) {

@@ -24,8 +24,8 @@ use super::write::TtlOption;
 use crate::client::retry::with_retries;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
 use crate::error::{CliError, Result};
-use crate::note;
-use crate::output::{Counter, Output, size};
+use crate::notice;
+use crate::output::{Counter, Output, format_size};
 use crate::words::count;
 use kvs_client::api::manifest::is_head;
 use kvs_client::api::{Base64, TxnOutcome, Written};
@@ -107,7 +107,7 @@ pub(crate) async fn import(
     clock: &Clock,
     out: &mut Output<'_>,
 ) -> Result {
-    let found = source::start(args)?;
+    let found = source::spawn_reader(args)?;
     let tally = if args.dry_run {
         dry_run(client, clock, args, found, out).await?
     } else {
@@ -115,16 +115,16 @@ pub(crate) async fn import(
     };
     let ImportTally { stored, kept, skipped, reasons, failure } = tally;
     for reason in &reasons {
-        note(&format!("skipped {reason}"));
+        notice(&format!("skipped {reason}"));
     }
     if skipped > reasons.len() {
-        note(&format!("skipped {} more", skipped - reasons.len()));
+        notice(&format!("skipped {} more", skipped - reasons.len()));
     }
     match failure {
         Some((place, cause)) if args.dry_run => {
-            return Err(InputPosition { line: None, ..place }.stopped(0, cause));
+            return Err(InputPosition { line: None, ..place }.stopped_error(0, cause));
         }
-        Some((place, cause)) => return Err(place.stopped(stored, cause)),
+        Some((place, cause)) => return Err(place.stopped_error(stored, cause)),
         None if stored + kept == 0 => {
             let message =
                 "nothing to import: the input is empty, or all of it was skipped or ignored";
@@ -230,7 +230,7 @@ async fn dry_run(
             }
         }
         tally.stored += 1;
-        let size = size(record.value.len() as u64);
+        let size = format_size(record.value.len() as u64);
         out.text_only(&format!("{}  {size}  {}", record.key, record.content_type))?;
     }
     Ok(tally)

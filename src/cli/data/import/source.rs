@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::Import;
 use super::tree::walk;
-use crate::data::lines::{ImportLine, end_of_export, numbered_lines};
+use crate::data::lines::{ImportLine, numbered_lines, parse_end_marker};
 use crate::error::{CliError, Result};
 use crate::fleet::is_site;
 use crate::words::count;
@@ -39,7 +39,7 @@ impl InputPosition {
     }
 
     /// Builds the error for an import that stopped here after storing `stored` records.
-    pub(super) fn stopped(&self, stored: u64, cause: CliError) -> CliError {
+    pub(super) fn stopped_error(&self, stored: u64, cause: CliError) -> CliError {
         let name = &self.name;
         let stored = count(stored, "record");
         let resume =
@@ -67,7 +67,7 @@ fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
 }
 
 /// Starts the reader thread.
-pub(super) fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
+pub(super) fn spawn_reader(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
     let (to, found) = mpsc::channel(READ_AHEAD_MAX);
     let Import { from, prefix, private, first_line, .. } = args.clone();
     match open(&from)? {
@@ -76,9 +76,9 @@ pub(super) fn start(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
             return Err(CliError::usage("--from cannot be used when importing a directory"));
         }
         None => {
-            let checked = walk(&from, private)
-                .flatten()
-                .try_for_each(|file| file.check_fetched(&from).and_then(|()| file.check(&from)));
+            let checked = walk(&from, private).flatten().try_for_each(|file| {
+                file.check_not_lfs_pointer(&from).and_then(|()| file.check(&from))
+            });
             checked.map_err(|why| CliError::Usage(format!("nothing was imported: {why}")))?;
             std::thread::spawn(move || read_tree(&from, private, &prefix, &to))
         }
@@ -145,7 +145,7 @@ fn for_each_record(
     let mut records = 0;
     for (line, text) in numbered_lines(BufReader::new(input)) {
         let text = text.map_err(|error| (line, error.to_string()))?;
-        match end_of_export(&text) {
+        match parse_end_marker(&text) {
             // Several exports may be concatenated.
             Some(items) if items == records => records = 0,
             Some(items) => {

@@ -14,7 +14,7 @@ use std::sync::mpsc;
 use ignore::{DirEntry, WalkBuilder};
 
 use crate::data::lines::{ImportLine, ImportedLifetime};
-use crate::data::write::{VALUE_BYTES_MAX, check_file, type_of};
+use crate::data::write::{VALUE_BYTES_MAX, check_file, guess_type};
 use crate::error::Result;
 use kvs_core::model::{ContentType, Key};
 
@@ -42,7 +42,7 @@ impl TreeFile {
     }
 
     /// Fails if the file is the pointer that a clone without Git LFS has in place of the content.
-    pub(crate) fn check_fetched(&self, root: &Path) -> Result<(), String> {
+    pub(crate) fn check_not_lfs_pointer(&self, root: &Path) -> Result<(), String> {
         let ImportLine { key, value, .. } = &self.record;
         if value.len() <= LFS_POINTER_BYTES_MAX && value.starts_with(LFS_POINTER_START) {
             return Err(format!(
@@ -92,7 +92,7 @@ fn walk_by(
             return false;
         } else if has_two_leading_dots(entry) {
             "name begins with `..`".to_owned()
-        } else if is_dir(entry) && !private && !is_open(entry.path()) {
+        } else if is_dir(entry) && !private && !is_world_accessible(entry.path()) {
             format!("private directory ({USE_PRIVATE})")
         } else {
             return true;
@@ -127,20 +127,20 @@ fn has_two_leading_dots(entry: &DirEntry) -> bool {
 }
 
 /// Returns true if all users can enter the directory.
-fn is_open(dir: &Path) -> bool {
+fn is_world_accessible(dir: &Path) -> bool {
     let found = fs::symlink_metadata(dir);
     found.is_ok_and(|found| found.permissions().mode() & OTHERS_MAY_ENTER != 0)
 }
 
 /// Returns true if all users can enter each directory between `root` and `file`.
-fn is_in_the_open(root: &Path, file: &Path) -> bool {
-    file.ancestors().skip(1).take_while(|dir| *dir != root).all(is_open)
+fn is_path_world_accessible(root: &Path, file: &Path) -> bool {
+    file.ancestors().skip(1).take_while(|dir| *dir != root).all(is_world_accessible)
 }
 
 fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<TreeFile, String> {
     let key = key(root, entry.path())?;
     let path = if entry.path_is_symlink() {
-        followed(root, entry.path(), private)?
+        resolve_symlink(root, entry.path(), private)?
     } else {
         entry.path().to_owned()
     };
@@ -163,17 +163,17 @@ fn read(root: &Path, entry: &DirEntry, private: bool) -> Result<TreeFile, String
     if value.len() > VALUE_BYTES_MAX {
         return Err("larger than 16 MiB".to_owned());
     }
-    let content_type = type_of(entry.path()).unwrap_or_else(ContentType::octet_stream);
+    let content_type = guess_type(entry.path()).unwrap_or_else(ContentType::octet_stream);
     let record =
         ImportLine { key, content_type, value: value.into(), life: ImportedLifetime::Endless };
     let is_private = mode & OTHERS_MAY_READ == 0
-        || !is_in_the_open(root, entry.path())
-        || entry.path_is_symlink() && followed(root, entry.path(), false).is_err();
+        || !is_path_world_accessible(root, entry.path())
+        || entry.path_is_symlink() && resolve_symlink(root, entry.path(), false).is_err();
     Ok(TreeFile { record, is_executable: mode & OWNER_MAY_RUN != 0, is_private })
 }
 
 /// Resolves a symlink, failing unless its target is a file inside the tree.
-fn followed(root: &Path, link: &Path, private: bool) -> Result<PathBuf, String> {
+fn resolve_symlink(root: &Path, link: &Path, private: bool) -> Result<PathBuf, String> {
     let root = fs::canonicalize(root).map_err(|e| e.to_string())?;
     let target = fs::canonicalize(link).map_err(|e| format!("broken link: {e}"))?;
     let Ok(below) = target.strip_prefix(&root) else {
@@ -185,7 +185,7 @@ fn followed(root: &Path, link: &Path, private: bool) -> Result<PathBuf, String> 
     if target.is_dir() {
         return Err("link points to a directory".to_owned());
     }
-    if !private && !is_in_the_open(&root, &target) {
+    if !private && !is_path_world_accessible(&root, &target) {
         return Err(format!("link points into a private directory ({USE_PRIVATE})"));
     }
     Ok(target)

@@ -6,8 +6,8 @@
 use super::Planner;
 use crate::cluster::deploy::checks::{self, Host, LOCK_OUT};
 use crate::cluster::deploy::keys::{Keys, THIEF};
-use crate::cluster::deploy::step::{Action, Call, Question, Step};
-use crate::cluster::deploy::{Changes, Command, refused, report};
+use crate::cluster::deploy::step::{Action, Call, ExtraFacts, Step};
+use crate::cluster::deploy::{Changes, Command, refusal, report};
 use crate::cluster::inventory::Node;
 use crate::error::Result;
 
@@ -26,8 +26,8 @@ impl Planner<'_> {
     /// Installs the certificates and token keys on the hosts that are `wanted`, and waits until the
     /// nodes use them. A node that does not answer reloads them by itself.
     pub(super) fn install(&mut self, text: &str, is_wanted: impl Fn(&Host<'_>) -> bool) {
-        self.change(|host, keys| {
-            let action = Action::Install { reloads: host.answers() };
+        self.change_hosts(|host, keys| {
+            let action = Action::Install { reloads: host.is_responding() };
             let call = Call::new(&host.node.name, action, text);
             is_wanted(host).then(|| Call { changes: host.certificate_changes(keys), ..call })
         });
@@ -36,7 +36,7 @@ impl Planner<'_> {
     /// A running node sends the key in its secret file to all its peers. So this must come after
     /// [`Self::install`], or one of them could be a thief.
     pub(super) fn install_secret(&mut self) {
-        self.change(|host, keys| {
+        self.change_hosts(|host, keys| {
             let changes = host.files_to_update(keys.secret_file());
             let action = Action::Install { reloads: false };
             let call = Call::new(&host.node.name, action, "install the gossip key");
@@ -46,8 +46,8 @@ impl Planner<'_> {
 
     /// Saves the keys, and installs them on the hosts that are still members.
     pub(super) fn publish(&mut self, saving: &str, installing: &str) -> Result {
-        self.save(saving)?;
-        let members = self.names(|host| self.keys.has_node(&host.node.name));
+        self.save_keys(saving)?;
+        let members = self.host_names(|host| self.keys.has_node(&host.node.name));
         self.install(installing, |host| members.contains(&host.node.name));
         Ok(())
     }
@@ -62,9 +62,10 @@ impl Planner<'_> {
     fn unconfirmed_members(&self) -> Vec<String> {
         let is_connected = |name: &str| self.situation.is_connected(name);
         // A member that is stopped here and connected all the same is running on another host.
-        let mut all =
-            self.names(|it| !it.answers() && (it.facts.is_active || is_connected(&it.node.name)));
-        let is_listed = |name: &str| self.hosts.iter().any(|host| host.lists(name));
+        let mut all = self.host_names(|it| {
+            !it.is_responding() && (it.facts.is_active || is_connected(&it.node.name))
+        });
+        let is_listed = |name: &str| self.hosts.iter().any(|host| host.lists_member(name));
         let absent = self.absent.iter().filter(|it| self.keys.has_member(it) || is_listed(it));
         all.extend(absent.map(|name| (*name).to_owned()));
         all
@@ -72,15 +73,18 @@ impl Planner<'_> {
 
     /// Makes a revocation fail at its end, if there are members that it has not reached. Also names
     /// the former members that could return.
-    pub(super) fn name_missed_members(&mut self) {
+    pub(super) fn fail_if_members_missed(&mut self) {
         if !self.is_revoking {
             return;
         }
         for name in self.unconfirmed_members() {
-            self.warn(format!("{name} has not confirmed the change. {}", self.if_missing(&name)));
+            self.warn(format!(
+                "{name} has not confirmed the change. {}",
+                self.missing_node_advice(&name)
+            ));
             self.steps.push(Step::Miss(name));
         }
-        for name in checks::unlisted(self.situation, &self.keys) {
+        for name in checks::unlisted_members(self.situation, &self.keys) {
             if checks::stays_removed(self.situation, &self.keys, &name) {
                 self.warn(format!(
                     "{name} was removed, but may still be running; the old credentials work on that \
@@ -103,8 +107,8 @@ impl Planner<'_> {
 
     /// The list comes last, when the old credential can no longer add anything to it.
     fn finish_rotation(&mut self) {
-        self.name_missed_members();
-        self.look_again(&Question::Access, Command::ListAccess);
+        self.fail_if_members_missed();
+        self.refresh_facts(&ExtraFacts::Access, Command::ListAccess);
     }
 
     pub(super) fn renew_certs(&mut self) -> Result {
@@ -118,7 +122,7 @@ impl Planner<'_> {
             match self.hosts.iter().find(|host| drops && host.node.name == *name) {
                 None => self.keys.issue(&node, shared, self.clock)?,
                 Some(host) if host.needs_restart(self.situation) => {
-                    return Err(refused(format!(
+                    return Err(refusal(format!(
                         "{name} may still be listening on {old}; first run: deploy/cluster.sh up"
                     )));
                 }
@@ -133,7 +137,7 @@ impl Planner<'_> {
         self.publish("issue new certificates", "switch to a new certificate")?;
         self.finish("renewed the certificates");
         self.steps.extend(report::ca_warning(&self.keys, self.clock));
-        self.name_missed_members();
+        self.fail_if_members_missed();
         Ok(())
     }
 
@@ -152,19 +156,19 @@ impl Planner<'_> {
     }
 
     pub(super) fn rotate_gossip_key(&mut self) -> Result {
-        if let Some(unfinished) = report::unfinished(&self.keys) {
-            return Err(refused(format!("a thief could be sent the new key: {unfinished}")));
+        if let Some(unfinished) = report::unfinished_rotation(&self.keys) {
+            return Err(refusal(format!("a thief could be sent the new key: {unfinished}")));
         }
         self.publish("", "")?;
         self.keys.replace_gossip_key(self.clock)?;
-        self.save("replace the gossip key")?;
+        self.save_keys("replace the gossip key")?;
         self.install_secret();
-        let running = self.names(Host::answers);
+        let running = self.host_names(Host::is_responding);
         let wait = |name: &String| Call {
             is_attempt: true,
             ..Call::new(name, Action::AwaitGossipKey, "")
         };
-        self.together(running.iter().map(wait).collect());
+        self.call_in_parallel(running.iter().map(wait).collect());
         self.say("replaced the gossip key");
         self.finish_rotation();
         Ok(())
@@ -173,10 +177,10 @@ impl Planner<'_> {
     /// Only a theft is a reason to cut a member off.
     fn check_none_cut_off(&self) -> Result {
         match self.unconfirmed_members().first() {
-            Some(name) if !self.is_revoking => Err(refused(format!(
+            Some(name) if !self.is_revoking => Err(refusal(format!(
                 "a new CA would cut off {name}; bring it back first, or use renew-certs if you only \
                  need new certificates. {}",
-                self.if_missing(name)
+                self.missing_node_advice(name)
             ))),
             _ => Ok(()),
         }
@@ -220,7 +224,7 @@ impl Planner<'_> {
             self.say(format!("sites that are away can return until {end:.10}"));
             self.finish_rotation();
         } else {
-            self.look_again(&Question::Sites, Command::SwitchCa);
+            self.refresh_facts(&ExtraFacts::Sites, Command::SwitchCa);
         }
         Ok(())
     }
@@ -229,12 +233,12 @@ impl Planner<'_> {
     pub(super) fn switch_ca_if_learned(&mut self) -> Result {
         self.check_none_cut_off()?;
         if !self.keys.is_rotating() {
-            return Err(refused("the keys have changed meanwhile; run this command again"));
+            return Err(refusal("the keys have changed meanwhile; run this command again"));
         }
         let since = self.keys.trusted_since(self.clock.now());
         let away = self.sites_away_since(&since);
         if !away.is_empty() && !self.order.force {
-            self.save("")?;
+            self.save_keys("")?;
             self.fail(format!(
                 "the nodes now trust both CAs, so no stolen key is locked out yet. These sites have \
                  not learned the new CA: {away}. Run this command again once each has been \
@@ -257,7 +261,7 @@ impl Planner<'_> {
         self.keys.drop_old_ca();
         self.publish("retire the old CA", "trust only the new CA")?;
         self.keys.end_rotation();
-        self.save("")?;
+        self.save_keys("")?;
         self.say("replaced the CA and the certificates");
         self.say(format!("HTTPS clients now need {}ca.pem", self.keys.place));
         Ok(())

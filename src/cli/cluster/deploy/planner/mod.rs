@@ -1,6 +1,6 @@
 //! Turns the operator's command and the state of the hosts into steps.
 //!
-//! All commands begin in this file. They inspect the hosts (the *look*) and run the checks. Before
+//! All commands begin in this file. They gather facts about the hosts and run the checks. Before
 //! changing anything, they *claim* the hosts by recording the plan's id there, which makes an
 //! earlier command that is still running fail at its next step.
 //!
@@ -14,8 +14,8 @@ use uuid::Uuid;
 
 use super::checks::{self, Host, Objection};
 use super::keys::Keys;
-use super::step::{Action, Call, Question, Step};
-use super::{Changes, Command, Files, Order, RECORD, Situation, refused, report};
+use super::step::{Action, Call, ExtraFacts, Step};
+use super::{Changes, Command, Files, Order, RECORD, Situation, refusal, report};
 use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
 use crate::offline::identity::hosts_in;
@@ -38,7 +38,7 @@ struct Planner<'a> {
     steps: Vec<Step>,
 }
 
-/// Returns the steps of a command or, if there are no facts yet, the looks that it begins with.
+/// Returns the steps of a command or, if there are no facts yet, the steps that gather them.
 /// `clock` gives the time and the entropy for new keys.
 pub(super) fn plan(situation: &Situation, clock: &Clock) -> Result<Vec<Step>> {
     let Situation { order, keys, .. } = situation;
@@ -68,7 +68,7 @@ impl<'a> Planner<'a> {
     fn decide(&mut self) -> Result {
         let author = if self.keys.ledger.revision == 0 { "first seen" } else { "changed by hand" };
         if self.order.command != Command::Backup {
-            self.keys.record(&format!("{author} at {}", self.now()))?;
+            self.keys.update_ledger(&format!("{author} at {}", self.now()))?;
         }
         self.is_revoking = match self.order.command {
             Command::RotateTokenKey | Command::RotateGossipKey => true,
@@ -83,7 +83,7 @@ impl<'a> Planner<'a> {
         }
         match self.order.command {
             Command::Status => self.steps = report::status(self.situation, &self.keys),
-            Command::ListAccess => self.steps = report::access(self.situation, &self.keys),
+            Command::ListAccess => self.steps = report::access_report(self.situation, &self.keys),
             Command::Backup => self.backup()?,
             _ => {
                 self.admit_hosts()?;
@@ -170,46 +170,50 @@ impl<'a> Planner<'a> {
         for Node { name, .. } in &self.situation.inventory.nodes {
             if self.keys.ledger.bans(name) {
                 if nodes.is_empty() || !(self.is_revoking || command == Command::Backup) {
-                    return Err(refused(checks::banned(name)));
+                    return Err(refusal(checks::banned_message(name)));
                 }
-                self.warn(checks::banned(name));
+                self.warn(checks::banned_message(name));
             }
         }
-        let question = match command {
+        let extra = match command {
             Command::Logs => {
                 let nodes = nodes.iter().filter(|it| ["", &it.name].contains(&self.argument()));
-                self.together(nodes.map(|node| Call::new(&node.name, Action::Logs, "")).collect());
+                self.call_in_parallel(
+                    nodes.map(|node| Call::new(&node.name, Action::Logs, "")).collect(),
+                );
                 return Ok(());
             }
-            Command::Up | Command::Restore => Question::Requirements,
-            Command::Status => Question::Health(nodes.iter().map(|it| it.name.clone()).collect()),
-            Command::Uninstall | Command::Backup => Question::Nothing,
-            _ if self.keys.cluster().is_none() => return Err(refused(checks::no_keys(&self.keys))),
+            Command::Up | Command::Restore => ExtraFacts::Requirements,
+            Command::Status => ExtraFacts::Health(nodes.iter().map(|it| it.name.clone()).collect()),
+            Command::Uninstall | Command::Backup => ExtraFacts::Nothing,
+            _ if self.keys.cluster().is_none() => {
+                return Err(refusal(checks::no_keys_message(&self.keys)));
+            }
             Command::Remove if nodes.iter().all(|node| node.name == self.argument()) => {
-                return Err(refused(format!(
+                return Err(refusal(format!(
                     "{} is the last node; use uninstall",
                     self.argument()
                 )));
             }
-            Command::Remove | Command::RotateCerts if self.is_revoking => Question::Sites,
-            _ => Question::Nothing,
+            Command::Remove | Command::RotateCerts if self.is_revoking => ExtraFacts::Sites,
+            _ => ExtraFacts::Nothing,
         };
         if ![Command::Status, Command::Backup].contains(&command) {
             self.steps.push(Step::Lock);
         }
-        self.look(nodes, &question, command);
+        self.gather_facts(nodes, &extra, command);
         Ok(())
     }
 
-    fn look(&mut self, nodes: Vec<&Node>, question: &Question, then: Command) {
-        let look = |node: &Node| Call::new(&node.name, Action::Look(question.clone()), "");
-        self.together(nodes.into_iter().map(look).collect());
+    fn gather_facts(&mut self, nodes: Vec<&Node>, extra: &ExtraFacts, then: Command) {
+        let call = |node: &Node| Call::new(&node.name, Action::GatherFacts(extra.clone()), "");
+        self.call_in_parallel(nodes.into_iter().map(call).collect());
         self.steps.push(Step::Then(then));
     }
 
-    /// Looks again. A host that has missed the steps so far must not pass for one that has had them.
-    fn look_again(&mut self, question: &Question, then: Command) {
-        self.look(self.hosts.iter().map(|host| host.node).collect(), question, then);
+    /// A host that has missed the steps so far must not pass for one that has had them.
+    fn refresh_facts(&mut self, extra: &ExtraFacts, then: Command) {
+        self.gather_facts(self.hosts.iter().map(|host| host.node).collect(), extra, then);
     }
 
     /// Sorts the hosts by whether they have answered, and fails unless the command may go on.
@@ -237,18 +241,18 @@ impl<'a> Planner<'a> {
                     }
                     "is not installed; run: deploy/cluster.sh up".to_owned()
                 }
-                Some(Err(why)) => self.unreached(node, why),
+                Some(Err(why)) => self.unreachable_message(node, why),
                 None => "has failed an earlier step".to_owned(),
             };
             self.skip(name, &why);
         }
         if !objections.is_empty() {
             self.steps.extend(objections.into_iter().map(Step::Warn));
-            return Err(refused("see above"));
+            return Err(refusal("see above"));
         }
         if self.hosts.is_empty() {
             let has_no_login = |name: &&str| checks::login_advice(self.situation, name).is_some();
-            let advice = match checks::unlisted(self.situation, &self.keys).first() {
+            let advice = match checks::unlisted_members(self.situation, &self.keys).first() {
                 Some(name) => checks::not_in_inventory(name),
                 None if self.keys.cluster().is_none() || self.absent.iter().any(has_no_login) => {
                     "once ssh works, run this command again".to_owned()
@@ -257,15 +261,15 @@ impl<'a> Planner<'a> {
                          deploy/docs/RUNBOOKS.md"
                     .to_owned(),
             };
-            return Err(refused(format!("no member can be used (see above); {advice}")));
+            return Err(refusal(format!("no member can be used (see above); {advice}")));
         }
         if !command.is_continuation() && command != Command::Uninstall {
-            self.overrule()?;
+            self.prepare_overwrites()?;
         }
         self.check_inventory()
     }
 
-    fn unreached(&self, node: &Node, why: &str) -> String {
+    fn unreachable_message(&self, node: &Node, why: &str) -> String {
         let why = format!("cannot be reached through {}: {why}", node.ssh);
         match checks::login_advice(self.situation, &node.name) {
             Some(advice) => format!("{}. {advice}", why.trim_end_matches('.')),
@@ -273,8 +277,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn if_missing(&self, name: &str) -> String {
-        checks::if_missing(self.situation, &self.keys, name)
+    fn missing_node_advice(&self, name: &str) -> String {
+        checks::missing_node_advice(self.situation, &self.keys, name)
     }
 
     fn skip(&mut self, name: &'a str, why: &str) {
@@ -283,22 +287,27 @@ impl<'a> Planner<'a> {
     }
 
     /// Prepares the keys for the hosts that the operator wants to overwrite.
-    fn overrule(&mut self) -> Result {
+    fn prepare_overwrites(&mut self) -> Result {
         let (inventory, changed_by) = (&self.situation.inventory, self.changed_by());
         let hosts = self.hosts.iter().filter(|it| self.order.overwrite.contains(&it.node.name));
         for host in hosts.clone() {
-            self.keys.overrule(&host.record.ledger, host.credentials(), &changed_by, self.clock)?;
+            self.keys.prepare_overwrite(
+                &host.record.ledger,
+                host.credentials(),
+                &changed_by,
+                self.clock,
+            )?;
         }
         // Otherwise a host could lie about a theft, and so keep a revocation from an honest member.
         if let Some(host) = self.hosts.iter().find(|it| self.keys.ledger.bans(&it.node.name)) {
-            return Err(refused(format!(
+            return Err(refusal(format!(
                 "a host that you overwrite says that {}. If there was no such theft, treat the \
                  overwritten host as stolen instead",
-                checks::banned(&host.node.name)
+                checks::banned_message(&host.node.name)
             )));
         }
         // An expired CA can issue nothing, and must not block its own rotation.
-        if self.keys.ca_end().is_none_or(|end| end <= self.clock.now()) {
+        if self.keys.ca_expiry().is_none_or(|end| end <= self.clock.now()) {
             return Ok(());
         }
         for host in hosts {
@@ -319,16 +328,16 @@ impl<'a> Planner<'a> {
         if let Some(why) =
             checks::why_keys_are_for_other_hosts(self.situation, &self.keys, &self.hosts)
         {
-            return Err(refused(why));
+            return Err(refusal(why));
         }
         // A revocation names the missing members at its end.
         if self.is_revoking {
             return Ok(());
         }
-        for name in checks::unlisted(self.situation, &self.keys) {
+        for name in checks::unlisted_members(self.situation, &self.keys) {
             let is_running = self.situation.is_connected(&name) && command != Command::Restore;
             if is_running || (self.keys.has_member(&name) && !(force && command.installs())) {
-                return Err(refused(checks::not_in_inventory(&name)));
+                return Err(refusal(checks::not_in_inventory(&name)));
             }
             self.keys.remove_node(&name);
         }
@@ -339,7 +348,7 @@ impl<'a> Planner<'a> {
         match self.order.command {
             Command::Up => self.up(),
             Command::Conclude => self.conclude(),
-            Command::Remove if self.order.abandons_node() => self.abandon(),
+            Command::Remove if self.order.abandons_node() => self.force_remove(),
             Command::Remove => self.remove(),
             Command::RenewCerts => self.renew_certs(),
             Command::RotateCerts => self.rotate_certs(),
@@ -375,24 +384,24 @@ impl<'a> Planner<'a> {
         ));
     }
 
-    fn ask(&mut self, host: &Host<'_>, action: Action, text: &str) {
-        self.together(vec![Call::new(&host.node.name, action, text)]);
+    fn call_host(&mut self, host: &Host<'_>, action: Action, text: &str) {
+        self.call_in_parallel(vec![Call::new(&host.node.name, action, text)]);
     }
 
-    fn together(&mut self, calls: Vec<Call>) {
+    fn call_in_parallel(&mut self, calls: Vec<Call>) {
         if !calls.is_empty() {
             self.steps.push(Step::Together(calls));
         }
     }
 
-    fn names(&self, is_wanted: impl Fn(&Host<'a>) -> bool) -> Vec<String> {
+    fn host_names(&self, is_wanted: impl Fn(&Host<'a>) -> bool) -> Vec<String> {
         self.hosts.iter().filter(|host| is_wanted(host)).map(|it| it.node.name.clone()).collect()
     }
 
     /// Swaps this plan's id into every host's record, unless that has been done. A command that has
     /// claimed them earlier then fails at its next step. The claims go in order, so that of two
     /// commands that have seen the same records, only one gets past the first host.
-    fn claim(&mut self) {
+    fn claim_hosts(&mut self) {
         for host in self.hosts.iter_mut().filter(|host| host.record.claimed_by != self.id) {
             host.record.claimed_by = self.id;
             let call = host.call(Action::Claim, "", Vec::new());
@@ -401,19 +410,19 @@ impl<'a> Planner<'a> {
     }
 
     /// Writes the keys to their directory. No host gets a credential that is not safely there.
-    fn save(&mut self, text: &str) -> Result {
+    fn save_keys(&mut self, text: &str) -> Result {
         for node in self.hosts.iter().map(|host| host.node) {
             if self.keys.has_node(&node.name) {
                 self.keys.ledger.hosts.insert(node.name.clone(), node.ssh.clone());
             }
         }
-        self.keys.record(&self.changed_by())?;
+        self.keys.update_ledger(&self.changed_by())?;
         let changes = self.keys.changes_since(&self.saved);
         if !changes.is_empty() {
             // The copies that `kvs cluster init` has made for the hosts would now be out of date.
             let copies = self.saved.nodes().map(|name| (format!("hosts/{name}"), None));
             let changes = copies.chain(changes).collect();
-            self.claim();
+            self.claim_hosts();
             self.steps.push(Step::Save { text: text.to_owned(), changes });
             self.saved = self.keys.clone();
         }
@@ -421,10 +430,10 @@ impl<'a> Planner<'a> {
     }
 
     /// Changes the hosts for which `change` returns a call, all at once.
-    fn change(&mut self, change: impl Fn(&Host<'_>, &Keys) -> Option<Call>) {
+    fn change_hosts(&mut self, change: impl Fn(&Host<'_>, &Keys) -> Option<Call>) {
         let wanted: Vec<_> = self.hosts.iter().map(|host| change(host, &self.keys)).collect();
         if wanted.iter().any(Option::is_some) {
-            self.claim();
+            self.claim_hosts();
         }
         let mut calls = Vec::new();
         for (host, wanted) in self.hosts.iter_mut().zip(wanted) {
@@ -433,7 +442,7 @@ impl<'a> Planner<'a> {
             let is_attempt = self.is_revoking;
             calls.push(Call { program, is_attempt, ..host.call(action, &text, changes) });
         }
-        self.together(calls);
+        self.call_in_parallel(calls);
     }
 }
 
@@ -466,7 +475,7 @@ impl Host<'_> {
         wanted.map(|(name, text)| (name, Some(text))).collect()
     }
 
-    fn answers(&self) -> bool {
+    fn is_responding(&self) -> bool {
         self.facts.node.is_some()
     }
 }

@@ -8,8 +8,8 @@ use similar::{ChangeTag, TextDiff};
 use super::Planner;
 use crate::cluster::deploy::checks::{Host, LOCK_OUT};
 use crate::cluster::deploy::facts::{Facts, Quorum};
-use crate::cluster::deploy::step::{Action, Call, Question, Step};
-use crate::cluster::deploy::{Command, Files, Situation, refused, report};
+use crate::cluster::deploy::step::{Action, Call, ExtraFacts, Step};
+use crate::cluster::deploy::{Command, Files, Situation, refusal, report};
 use crate::error::Result;
 use kvs_client::api::{QuorumStatus, VoterState};
 
@@ -22,7 +22,7 @@ impl Host<'_> {
         let inventory = &situation.inventory;
         let files = [
             ("environment", inventory.environment.clone()),
-            ("kvs.service", self.node.unit()),
+            ("kvs.service", self.node.systemd_unit()),
             ("kvs.toml", self.node.configuration(&inventory.nodes)),
         ];
         files.map(|(name, text)| (name.to_owned(), text)).into()
@@ -93,7 +93,7 @@ impl Host<'_> {
         Some(self.quorum()?.voters.iter().find(|voter| voter.name == name)?.state)
     }
 
-    pub(super) fn lists(&self, name: &str) -> bool {
+    pub(super) fn lists_member(&self, name: &str) -> bool {
         self.facts.node.iter().flat_map(|node| &node.members).any(|member| member == name)
     }
 }
@@ -111,9 +111,9 @@ impl<'a> Planner<'a> {
 
     fn require_hosts(&self, is_needed: impl Fn(&str) -> bool) -> Result {
         match self.absent.iter().find(|name| is_needed(name)) {
-            Some(name) => Err(refused(format!(
+            Some(name) => Err(refusal(format!(
                 "{name} has to be installed, but cannot be reached. {}",
-                self.if_missing(name)
+                self.missing_node_advice(name)
             ))),
             None => Ok(()),
         }
@@ -121,7 +121,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn up(&mut self) -> Result {
         self.require_hosts(|name| !self.keys.has_member(name))?;
-        self.show_changes();
+        self.print_changes();
         self.warn_of_move();
         // A removal may have found no node running, or the operator has used --force.
         let mut voters = self.newest_quorum().into_iter().flat_map(|(_, it)| &it.voters);
@@ -132,14 +132,14 @@ impl<'a> Planner<'a> {
         // Deleting a token key and running `up` is a revocation too.
         self.is_revoking = self.has_revoked();
         self.install_keys()?;
-        self.name_missed_members();
+        self.fail_if_members_missed();
         self.is_revoking = false;
         self.start_and_update();
         Ok(())
     }
 
     /// An older inventory must not revert a setting unnoticed.
-    fn show_changes(&mut self) {
+    fn print_changes(&mut self) {
         for host in self.hosts.iter().filter(|host| host.files().contains_key("kvs.toml")) {
             let lines = host.changed_lines(self.situation).into_iter();
             let lines = lines.map(|(file, sign, line)| format!("{file}: {sign} {line}"));
@@ -176,9 +176,9 @@ impl<'a> Planner<'a> {
             None => format!("generate the cluster's keys in {}", self.keys.place),
             Some(_) => format!("update the keys in {}", self.keys.place),
         };
-        self.keys.complete(&inventory.nodes, &inventory.balancers, self.clock)?;
+        self.keys.create_or_renew(&inventory.nodes, &inventory.balancers, self.clock)?;
         self.steps.extend(report::old_names(self.situation, &self.keys));
-        self.save(&text)?;
+        self.save_keys(&text)?;
         let is_behind = |host: &Host<'_>| {
             !host.certificate_changes(&self.keys).is_empty()
                 || !host.files_to_update(self.keys.secret_file()).is_empty()
@@ -196,7 +196,7 @@ impl<'a> Planner<'a> {
         let situation = self.situation;
         // Empty nodes wait for each other, so they start together. Until a host has its settings, it
         // must not have the secret, or the data of some other service there would pass for ours.
-        self.change(|host, keys| {
+        self.change_hosts(|host, keys| {
             let mut call = host.with_release(situation, Action::Start, "start");
             call.changes.extend(host.files_to_update(keys.secret_file()));
             Some(call).filter(|_| !host.facts.is_active)
@@ -206,7 +206,7 @@ impl<'a> Planner<'a> {
             (*is_active && host.needs_restart(situation))
                 || ((*is_active || program.is_some()) && host.missing_program(situation).is_some())
         };
-        self.change(|host, _| {
+        self.change_hosts(|host, _| {
             let changes = host.files_to_update(host.settings(situation));
             let call =
                 Call::new(&host.node.name, Action::Install { reloads: false }, "update the seeds");
@@ -216,13 +216,15 @@ impl<'a> Planner<'a> {
         // A bad binary stays on one host, and a repair does not wait behind a voter that is needed.
         due.sort_by_key(|host| (!host.facts.is_unproven, host.is_ready()));
         // No voter can restart until the successor of a dead one has its vote.
-        let new = self.names(|host| !host.facts.has_data);
-        let early = self.handover(|it| it.is_ready() || !it.facts.has_data).ok().flatten();
+        let new = self.host_names(|host| !host.facts.has_data);
+        let early = self.voter_change(|it| it.is_ready() || !it.facts.has_data).ok().flatten();
         let early = early.filter(|_| !due.is_empty());
         // A dry run ends before `conclude`, which changes the voters.
         let is_new = |it: &Host<'_>| !it.facts.has_data || it.knows_no_quorum();
-        let expected = match self.handover(|_| true) {
-            _ if self.hosts.iter().all(is_new) => Some(format!("will then {}", self.founding().1)),
+        let expected = match self.voter_change(|_| true) {
+            _ if self.hosts.iter().all(is_new) => {
+                Some(format!("will then {}", self.founding_action().1))
+            }
             Ok(Some(late)) if early.as_ref().is_none_or(|it| it.action != late.action) => {
                 Some(format!("will then {}", late.text))
             }
@@ -230,27 +232,29 @@ impl<'a> Planner<'a> {
             Err(_) => Some("may then change the voters, depending on which nodes run".to_owned()),
         };
         if let Some(handover) = early {
-            self.together(new.iter().map(|it| Call::new(it, Action::Sync(vec![]), "")).collect());
-            self.together(vec![handover]);
+            self.call_in_parallel(
+                new.iter().map(|it| Call::new(it, Action::Sync(vec![]), "")).collect(),
+            );
+            self.call_in_parallel(vec![handover]);
         }
         for host in due {
             let action =
-                Action::Update { may_vote: self.may_vote(&host), peers: self.peers(&host) };
+                Action::Update { may_vote: self.may_vote(&host), peers: self.sync_peers(&host) };
             let call =
                 host.with_release(situation, action, "restart with the new binary or settings");
-            self.change(|host, _| (host.node.name == call.node).then(|| call.clone()));
+            self.change_hosts(|host, _| (host.node.name == call.node).then(|| call.clone()));
         }
-        let all = self.names(|_| true);
+        let all = self.host_names(|_| true);
         let sync = |name: &String| Call::new(name, Action::Sync(all.clone()), "wait until in sync");
-        self.together(all.iter().map(sync).collect());
+        self.call_in_parallel(all.iter().map(sync).collect());
         self.steps.extend(expected.map(|text| Step::Detail { node: "all".into(), text }));
-        self.look_again(&Question::Nothing, Command::Conclude);
+        self.refresh_facts(&ExtraFacts::Nothing, Command::Conclude);
     }
 
     /// Returns the action that begins the quorum, and its description.
-    fn founding(&self) -> (Action, String) {
+    fn founding_action(&self) -> (Action, String) {
         // Two voters would survive no failure, and would stop working twice as often as one.
-        let mut voters = self.names(|_| true);
+        let mut voters = self.host_names(|_| true);
         voters.truncate(if voters.len() < 3 { 1 } else { 3 });
         let text = format!("begin the quorum with the voters {}", voters.join(", "));
         (Action::BeginQuorum(voters), text)
@@ -260,23 +264,23 @@ impl<'a> Planner<'a> {
     /// without asking, but only if no other node counts on it.
     fn may_vote(&self, host: &Host<'_>) -> bool {
         let counts_on_it = |it: &Host<'_>| it.vote_of(&host.node.name) == Some(VoterState::Voting);
-        host.answers() || !host.facts.is_active || self.hosts.iter().any(counts_on_it)
+        host.is_responding() || !host.facts.is_active || self.hosts.iter().any(counts_on_it)
     }
 
     /// Returns the nodes that a node syncs with now, and so has to sync with after an update.
-    fn peers(&self, host: &Host<'_>) -> Vec<String> {
+    fn sync_peers(&self, host: &Host<'_>) -> Vec<String> {
         let connected = host.facts.node.as_ref().map(|node| &node.connected);
-        self.names(|peer| connected.map_or(peer.is_ready(), |it| it.contains(&peer.node.name)))
+        self.host_names(|peer| connected.map_or(peer.is_ready(), |it| it.contains(&peer.node.name)))
     }
 
     pub(super) fn conclude(&mut self) -> Result {
         let inventory = &self.situation.inventory;
-        let Some(asked) = self.hosts.iter().find(|host| host.answers()).cloned() else {
-            return Err(refused("no node answers; run this command again"));
+        let Some(asked) = self.hosts.iter().find(|host| host.is_responding()).cloned() else {
+            return Err(refusal("no node answers; run this command again"));
         };
-        let members = self.situation.views().flat_map(|node| &node.members);
+        let members = self.situation.node_facts().flat_map(|node| &node.members);
         for member in members.filter(|it| inventory.node(it).is_none()).collect::<BTreeSet<_>>() {
-            self.forget(member, DOWN_SECONDS);
+            self.forget_member(member, DOWN_SECONDS);
         }
         // A node that has been emptied must not begin a second quorum, so all have to know of none.
         if self.hosts.iter().all(Host::knows_no_quorum) {
@@ -287,30 +291,34 @@ impl<'a> Planner<'a> {
                 ));
                 return Ok(());
             }
-            let (action, text) = self.founding();
-            self.ask(&asked, action, &text);
+            let (action, text) = self.founding_action();
+            self.call_host(&asked, action, &text);
         }
-        self.ask(&asked, Action::StrongRead, "");
-        let voters = self.hand_over_or_warn();
+        self.call_host(&asked, Action::StrongRead, "");
+        let voters = self.change_voters_or_warn();
         // From now on, the operator may choose fewer voters by hand.
         if self.keys.ledger.voters.take_if(|wanted| voters >= Some(*wanted)).is_some() {
-            self.save("")?;
+            self.save_keys("")?;
         }
-        let all = self.names(|_| true);
-        self.together(all.iter().map(|name| Call::new(name, Action::CheckHttps, "")).collect());
-        self.steps.extend(report::unfinished(&self.keys).map(Step::Warn));
+        let all = self.host_names(|_| true);
+        self.call_in_parallel(
+            all.iter().map(|name| Call::new(name, Action::CheckHttps, "")).collect(),
+        );
+        self.steps.extend(report::unfinished_rotation(&self.keys).map(Step::Warn));
         self.steps.extend(report::ca_warning(&self.keys, self.clock));
         self.finish("all nodes are ready and have converged");
-        self.steps.extend(report::first_request(self.situation, &self.keys, self.clock));
+        self.steps.extend(report::example_commands(self.situation, &self.keys, self.clock));
         Ok(())
     }
 
     /// Has every node that lists the member drop it. One node would tell the others, but the next
     /// command could be faster than that gossip.
-    fn forget(&mut self, member: &str, seconds: u32) {
+    fn forget_member(&mut self, member: &str, seconds: u32) {
         let forget = Action::Forget { member: member.to_owned(), seconds };
-        let listing = self.names(|host| host.lists(member));
-        self.together(listing.iter().map(|name| Call::new(name, forget.clone(), "")).collect());
+        let listing = self.host_names(|host| host.lists_member(member));
+        self.call_in_parallel(
+            listing.iter().map(|name| Call::new(name, forget.clone(), "")).collect(),
+        );
     }
 
     /// Returns the latest account of the quorum among the hosts that stay.
@@ -328,7 +336,7 @@ impl<'a> Planner<'a> {
 
     /// Returns the call that replaces the voters that were removed, and adds voters up to three, or
     /// up to their number before a removal.
-    fn handover(&self, can_vote: impl Fn(&Host<'a>) -> bool) -> Result<Option<Call>, String> {
+    fn voter_change(&self, can_vote: impl Fn(&Host<'a>) -> bool) -> Result<Option<Call>, String> {
         let others = || self.hosts.iter().filter(|host| !self.order.removes(&host.node.name));
         let Some((asked, status)) = self.newest_quorum() else {
             let has_none = |host: &Host<'_>| matches!(host.facts.quorum, Quorum::Missing);
@@ -366,7 +374,7 @@ impl<'a> Planner<'a> {
         }
         let is_down = |name: &&String| {
             asked.vote_of(name) == Some(VoterState::Absent)
-                && !self.hosts.iter().any(|host| host.node.name == **name && host.answers())
+                && !self.hosts.iter().any(|host| host.node.name == **name && host.is_responding())
         };
         if 2 * voters.iter().filter(is_down).count() >= voters.len() {
             return Err("most of them are down (see \"Strong keys have no majority\" in \
@@ -381,13 +389,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns how many voters there will be, if that is known.
-    fn hand_over_or_warn(&mut self) -> Option<usize> {
-        match self.handover(Host::is_ready) {
+    fn change_voters_or_warn(&mut self) -> Option<usize> {
+        match self.voter_change(Host::is_ready) {
             Ok(None) => self.newest_quorum().map(|(_, it)| it.voters.len()),
             Ok(Some(call)) => {
                 let Action::SetVoters(voters) = &call.action else { return None };
                 let voters = voters.len();
-                self.together(vec![call]);
+                self.call_in_parallel(vec![call]);
                 Some(voters)
             }
             Err(why) => {
@@ -411,9 +419,9 @@ impl<'a> Planner<'a> {
 
     fn is_known(&self, name: &str) -> bool {
         let knows = |host: &Host<'_>| {
-            host.node.name == name || host.lists(name) || host.vote_of(name).is_some()
+            host.node.name == name || host.lists_member(name) || host.vote_of(name).is_some()
         };
-        self.keys.ledger.knows(name) || self.hosts.iter().any(knows)
+        self.keys.ledger.has_had_certificate(name) || self.hosts.iter().any(knows)
     }
 
     pub(super) fn remove(&mut self) -> Result {
@@ -422,27 +430,31 @@ impl<'a> Planner<'a> {
             return Ok(());
         }
         let Some(host) = self.hosts.iter().find(|host| host.node.name == name) else {
-            return Err(refused(format!("{name} cannot leave. {}", self.if_missing(name))));
+            return Err(refusal(format!(
+                "{name} cannot leave. {}",
+                self.missing_node_advice(name)
+            )));
         };
-        if !host.answers() && !host.facts.has_left {
-            return Err(refused(format!(
+        if !host.is_responding() && !host.facts.has_left {
+            return Err(refusal(format!(
                 "{name} is not running, so it cannot hand over its writes; first run: \
                  deploy/cluster.sh up. {}",
-                self.if_missing(name)
+                self.missing_node_advice(name)
             )));
         }
-        let handover = self.handover(Host::is_ready).map_err(|why| {
+        let handover = self.voter_change(Host::is_ready).map_err(|why| {
             let mut advice = vec!["first run: deploy/cluster.sh up".to_owned()];
-            let bring_back = |name: &&str| format!("That needs {name}. {}", self.if_missing(name));
+            let bring_back =
+                |name: &&str| format!("That needs {name}. {}", self.missing_node_advice(name));
             advice.extend(self.absent.iter().map(bring_back));
-            refused(format!("the voters cannot change, because {why}; {}", advice.join(". ")))
+            refusal(format!("the voters cannot change, because {why}; {}", advice.join(". ")))
         })?;
-        self.claim();
+        self.claim_hosts();
         self.remember_voters();
-        self.save("")?;
-        self.together(Vec::from_iter(handover));
+        self.save_keys("")?;
+        self.call_in_parallel(Vec::from_iter(handover));
         let leave = Call::new(name, Action::Leave, "leave the cluster and disable the service");
-        self.change(|host, _| (host.node.name == name).then(|| leave.clone()));
+        self.change_hosts(|host, _| (host.node.name == name).then(|| leave.clone()));
         self.keys.remove_node(name);
         self.publish("delete its certificate", "")?;
         // Until here, running this command again completes it.
@@ -454,7 +466,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Removes a dead or stolen node.
-    pub(super) fn abandon(&mut self) -> Result {
+    pub(super) fn force_remove(&mut self) -> Result {
         let name = self.argument();
         let is_listed = self.situation.inventory.node(name).is_some();
         if self.drop_if_never_installed() {
@@ -469,15 +481,15 @@ impl<'a> Planner<'a> {
             if !self.keys.stolen().contains(&name) {
                 self.keys.report_theft(name, self.clock)?;
             }
-            self.save("delete its certificate, and create the CA that will lock it out")?;
+            self.save_keys("delete its certificate, and create the CA that will lock it out")?;
         } else if self.situation.is_connected(name) {
-            return Err(refused(format!(
+            return Err(refusal(format!(
                 "{name} is still connected to the cluster. If it has only just died, retry in a \
                  minute. Otherwise switch it off, or remove it without --dead"
             )));
         } else {
             self.keys.remove_node(name);
-            self.save("delete its certificate")?;
+            self.save_keys("delete its certificate")?;
         }
         self.steps.extend(is_listed.then(|| Step::Drop(name.to_owned())));
         self.publish("", "")?;
@@ -496,8 +508,8 @@ impl<'a> Planner<'a> {
             ));
         }
         // This comes last, because a thief can keep the voters from changing.
-        self.hand_over_or_warn();
-        self.forget(name, if self.order.dead { DOWN_SECONDS } else { 0 });
+        self.change_voters_or_warn();
+        self.forget_member(name, if self.order.dead { DOWN_SECONDS } else { 0 });
         Ok(())
     }
 
@@ -507,14 +519,14 @@ impl<'a> Planner<'a> {
         for node in self.nodes() {
             match self.situation.facts.get(&node.name) {
                 Some(Ok(facts)) => hosts.push(Host::new(node, facts, &self.keys)),
-                Some(Err(why)) => self.skip(&node.name, &self.unreached(node, why)),
+                Some(Err(why)) => self.skip(&node.name, &self.unreachable_message(node, why)),
                 None => {}
             }
         }
         for host in &hosts {
             let (node, keys) = (host.node, &self.keys);
             let accuses = |other: &&Host<'_>| {
-                other.node.name != node.name && other.record.ledger.suspects(node)
+                other.node.name != node.name && other.record.ledger.may_be_stolen(node)
             };
             let is_foreign = keys.cluster().is_some() && !host.is_related_to(keys);
             if let Some(witness) = hosts.iter().find(accuses) {
@@ -535,20 +547,24 @@ impl<'a> Planner<'a> {
     pub(super) fn backup(&mut self) -> Result {
         self.admit_for_backup();
         let Some(from) = self.hosts.iter().find(|host| host.is_ready()).cloned() else {
-            return Err(refused(
+            return Err(refusal(
                 "no member is ready; start one, and delete any stolen host from the inventory",
             ));
         };
         if !self.order.force {
             // A host that ssh has missed may be running all the same.
-            let mut running = self.names(|host| host.facts.is_active);
+            let mut running = self.host_names(|host| host.facts.is_active);
             running.extend(from.facts.node.iter().flat_map(|node| node.connected.clone()));
-            self.ask(&from, Action::Sync(running), "sync with all running nodes (unless --force)");
+            self.call_host(
+                &from,
+                Action::Sync(running),
+                "sync with all running nodes (unless --force)",
+            );
         }
         let name = format!("download-{}", self.clock.now().rfc3339().replace(':', ""));
         let to = Path::new(self.order.argument.as_deref().unwrap_or("backups")).join(&name);
         let done = format!("downloaded and verified {} from {}", to.display(), from.node.name);
-        self.ask(&from, Action::Backup { name, to }, "make a backup and move it here");
+        self.call_host(&from, Action::Backup { name, to }, "make a backup and move it here");
         self.say(done);
         Ok(())
     }
@@ -557,16 +573,16 @@ impl<'a> Planner<'a> {
         let (situation, backup) = (self.situation, PathBuf::from(self.argument()));
         self.require_hosts(|_| true)?;
         self.steps.push(Step::Verify(backup.clone()));
-        self.show_changes();
+        self.print_changes();
         let aside = format!("before-restore-{}", self.now().replace(':', ""));
-        let with_data = self.names(|host| host.facts.has_data).join(", ");
+        let with_data = self.host_names(|host| host.facts.has_data).join(", ");
         if !with_data.is_empty() {
             let warning =
                 format!("This stops {with_data}, and moves the data to /var/lib/kvs/data/{aside}.");
             self.steps.push(Step::Confirm { word: "restore", warning });
         }
         // The keys get their new secret only once no host has the old one.
-        self.change(|host, _| {
+        self.change_hosts(|host, _| {
             let action = Action::Clear(aside.clone());
             let call = Call::new(&host.node.name, action, "stop, and move any data aside");
             Some(Call { changes: vec![("gossip.key".to_owned(), None)], ..call })
@@ -577,8 +593,8 @@ impl<'a> Planner<'a> {
         }
         self.keys.replace_secret(self.clock);
         self.install_keys()?;
-        let first = self.names(|_| true).into_iter().next();
-        self.change(|host, keys| {
+        let first = self.host_names(|_| true).into_iter().next();
+        self.change_hosts(|host, keys| {
             let text = format!("restore {}", backup.display());
             let mut call = host.with_release(situation, Action::Restore(backup.clone()), &text);
             call.changes.extend(host.files_to_update(keys.secret_file()));
@@ -590,13 +606,13 @@ impl<'a> Planner<'a> {
 
     #[expect(clippy::unnecessary_wraps, reason = "all commands have the same signature")]
     pub(super) fn uninstall(&mut self) -> Result {
-        let names = self.names(|_| true).join(", ");
+        let names = self.host_names(|_| true).join(", ");
         let warning = format!(
             "This deletes all data on {names}, also what a restore has moved aside. Backups stay."
         );
         self.steps.push(Step::Confirm { word: "delete", warning });
         let text = "stop the node, and delete its binary, configuration and data";
-        self.change(|host, _| Some(Call::new(&host.node.name, Action::Uninstall, text)));
+        self.change_hosts(|host, _| Some(Call::new(&host.node.name, Action::Uninstall, text)));
         if !self.absent.is_empty() {
             let absent = self.absent.join(", ");
             self.fail(format!("the data and keys are still on {absent}; run this command again"));

@@ -36,7 +36,7 @@ pub(super) fn follow(world: &mut World, operator: usize, command: &str, said: &s
             {
                 return;
             }
-            Err(said) => assert!(reader.obey(&said), "no way on:\n{}", story.join("\n")),
+            Err(said) => assert!(reader.run_advice(&said), "no way on:\n{}", story.join("\n")),
         }
         let Some(line) = reader.next_line() else { break };
         assert!(
@@ -94,7 +94,7 @@ impl Reader<'_> {
     }
 
     /// Returns whether `said` has any advice that can be followed.
-    fn obey(&mut self, said: &str) -> bool {
+    fn run_advice(&mut self, said: &str) -> bool {
         // A revocation that has missed a member is completed by `up`.
         if said.contains("was missed") {
             self.todo.pop();

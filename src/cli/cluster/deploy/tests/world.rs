@@ -247,8 +247,8 @@ impl World {
                 if !calls.is_empty() {
                     run.steps.push_front(Step::Together(calls));
                 }
-                if matches!(call.action, Action::Look(_)) {
-                    self.look(run, &call.node, has_failed);
+                if matches!(call.action, Action::GatherFacts(_)) {
+                    self.gather_facts(run, &call.node, has_failed);
                     return None;
                 }
                 if run.skipped.contains(&call.node) && (call.is_attempt || call.expected.is_some())
@@ -263,7 +263,12 @@ impl World {
                     run.missed.insert(call.node);
                     return None;
                 } else if has_failed {
-                    run.said.extend(["failed on ", &call.node, "; ", script::advice(&call.action)]);
+                    run.said.extend([
+                        "failed on ",
+                        &call.node,
+                        "; ",
+                        script::failure_advice(&call.action),
+                    ]);
                 }
             }
             _ if fault == Some(Fault::Before) => {}
@@ -335,7 +340,7 @@ impl World {
         2 * self.voters.iter().filter(|voter| reached.contains(voter)).count() > self.voters.len()
     }
 
-    fn look(&self, run: &mut Run, name: &str, has_failed: bool) {
+    fn gather_facts(&self, run: &mut Run, name: &str, has_failed: bool) {
         let machine = &self.machines[name];
         run.seen.remove(name);
         if has_failed || machine.is_off || machine.refusal.is_some() || run.skipped.contains(name) {
