@@ -6,8 +6,8 @@
 
 use std::sync::Arc;
 
-use super::commit::{DeleteAtomically, DeleteInSteps};
 use super::list::range_changed;
+use super::shared::commit::{DeleteAtomically, DeleteInSteps};
 use super::{Caller, Error, Intent, Ops, Seen, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Prefix, Tags, TextPrefix};

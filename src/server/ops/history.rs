@@ -3,10 +3,10 @@
 use uuid::Uuid;
 
 use super::Ops;
-use super::access::{Caller, Right};
-use super::error::Error;
 use super::list::ITEMS_MAX;
-use super::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
+use super::shared::access::{Caller, Right};
+use super::shared::error::Error;
+use super::shared::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Content, Key};
 use kvs_store::{CURRENT_BYTES_MAX, Entry, Revision};

@@ -8,12 +8,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use super::access::Caller;
-use super::error::{Error, Extra};
-use super::gather::{KeyNamer, PAGE_BYTES_MAX, RangeReader, WholeRange, too_large_for_a_tag};
-use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
-use super::strong::poll_interval;
-use super::waiting::{Poll, Wake, check_wait, long_poll};
+use super::shared::access::Caller;
+use super::shared::error::{Error, Extra};
+use super::shared::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, ResponsePermit};
+use super::shared::range::{
+    KeyNamer, PAGE_BYTES_MAX, RangeReader, WholeRange, too_large_for_a_tag,
+};
+use super::shared::strong::poll_interval;
+use super::shared::waiting::{Poll, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, Prefix, Tags, json};

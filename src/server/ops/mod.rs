@@ -3,48 +3,32 @@
 //! Each operation takes a `Caller` and enforces every rule about it: rights, limits, waiting and the
 //! audit log. A front end only translates, and cannot reach the store in any other way.
 //!
-//! [`Ops`] has what all requests share, and the basic operations on keys:
+//! Every module here is an operation, or a family of them, except for `shared`, their machinery.
+//!
+//! [`Ops`] has the state that all requests share, and the basic operations on keys:
 //! - Reads: `read` (one key), `history` (revisions) and `watch`.
-//! - Writes: `write`, `txn` and `delete` (prefixes). Every one of them ends in `commit`.
-//! - Other nodes: `strong` (keys that the quorum decides) and `seen` (reading your writes anywhere).
-//! - Sites: `uplink` (on a site) and `forwarded` (the requests that a hub runs for one).
+//! - Writes: `write`, `txn` and `delete` (prefixes).
+//! - `health` takes the heartbeats of a site's followers, and checks the site.
 //!
 //! Everything else has a handle of its own, which builds on an `Ops`:
-//! - `Gate` turns a token into a `Caller`.
 //! - `Lists` reads prefixes, and `LostWrites` the writes that were superseded.
 //! - `RolloutReader` compares a prefix with its manifest and the followers' statuses.
 //! - `NodeStatus` describes the node, `Admin` changes it, and `Backups` copies it.
 //! - [`Consul`] has the operations of Consul's API.
-//!
-//! The shared rules are in `access`, `budget`, `memory`, `gather`, `waiting`, `detached` and
-//! `error`.
 
-mod access;
 mod admin;
 mod backup;
-mod budget;
-mod commit;
 pub mod consul;
 mod delete;
-mod detached;
-mod error;
-mod forwarded;
-mod gate;
-mod gather;
-mod handles;
 mod health;
 mod history;
 mod list;
-mod memory;
 mod read;
 mod rollout;
-mod seen;
+mod shared;
 mod status;
-mod strong;
 mod superseded;
 mod txn;
-mod uplink;
-mod waiting;
 mod watch;
 mod write;
 
@@ -55,31 +39,33 @@ use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use access::{AccessControl, WritesInFlight};
-pub(crate) use access::{Caller, ClientConnection, Right, Rights};
-pub use access::{Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token};
 pub(crate) use admin::Admin;
 pub(crate) use backup::Backups;
-use commit::SwapQueues;
-pub use commit::{QuorumReader, StoreReader};
 pub use consul::Consul;
 use consul::Rechecks;
-pub(crate) use error::{Error, Extra, FailedCondition};
-use forwarded::SiteLimits;
-pub(crate) use gate::Gate;
-pub use handles::{BackupState, Handles, LeaveRequest};
 pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
 pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
-use memory::RequestMemory;
-pub(crate) use memory::{BodyPermit, Reserved, compute, json_body_bytes};
 pub(crate) use read::{Read, ReadConditions, ReadOutcome, ResponseContent};
 pub(crate) use rollout::RolloutReader;
-pub(crate) use seen::Seen;
+use shared::access::{AccessControl, WritesInFlight};
+pub(crate) use shared::access::{Caller, ClientConnection, Right, Rights};
+pub use shared::access::{
+    Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token,
+};
+use shared::commit::SwapQueues;
+pub use shared::commit::{QuorumReader, StoreReader};
+pub(crate) use shared::error::{Error, Extra, FailedCondition};
+use shared::forwarded::SiteLimits;
+pub(crate) use shared::gate::Gate;
+pub use shared::handles::{BackupState, Handles, LeaveRequest};
+use shared::memory::RequestMemory;
+pub(crate) use shared::memory::{BodyPermit, Reserved, compute, json_body_bytes};
+pub(crate) use shared::seen::Seen;
+pub(crate) use shared::strong::Consistency;
+use shared::waiting::WaitLimits;
 pub(crate) use status::{MetricsFormat, NodeStatus};
-pub(crate) use strong::Consistency;
 pub(crate) use superseded::{LossReport, LostWrites, ReportCursor};
 pub(crate) use txn::check_list_length;
-use waiting::WaitLimits;
 pub(crate) use watch::{Event, NOWHERE, WatchOptions};
 pub(crate) use write::{Intent, WriteOptions};
 

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::access::{Caller, Right};
-use super::error::{Error, FailedCondition};
-use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
-use super::strong::poll_interval;
-use super::waiting::{Poll, Wake, check_wait, long_poll};
+use super::shared::access::{Caller, Right};
+use super::shared::error::{Error, FailedCondition};
+use super::shared::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved};
+use super::shared::strong::poll_interval;
+use super::shared::waiting::{Poll, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use kvs_client::api::code::Code;
 use kvs_core::model::condition::Current;

@@ -8,10 +8,10 @@ use std::time::Duration;
 use jiff::SignedDuration;
 
 use super::Ops;
-use super::access::Caller;
-use super::error::Error;
-use super::handles::Handles;
-use super::strong::NO_VOTERS_HERE;
+use super::shared::access::Caller;
+use super::shared::error::Error;
+use super::shared::handles::Handles;
+use super::shared::strong::NO_VOTERS_HERE;
 use kvs_client::api::code::Code;
 use kvs_client::api::{self, Cluster, Health, Node, Replication, Unready};
 use kvs_cluster::site::{self, Site, Uplink};

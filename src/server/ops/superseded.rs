@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use uuid::Uuid;
 
-use super::access::Caller;
-use super::commit::{Dismiss, StoreReader};
-use super::error::Error;
 use super::list::ITEMS_MAX;
-use super::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
+use super::shared::access::Caller;
+use super::shared::commit::{Dismiss, StoreReader};
+use super::shared::error::Error;
+use super::shared::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
 use super::{Intent, Ops, WriteOptions};
 use kvs_cluster::site::Hub;
 use kvs_core::model::site::SiteNumber;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::access::Caller;
-use super::budget::Permit;
-use super::commit::{AnsweredTxn, WAITING_CONTENT_BYTES};
-use super::error::Error;
-use super::memory::Reserved;
-use super::seen::Seen;
-use super::waiting::check_wait;
+use super::shared::access::Caller;
+use super::shared::budget::Permit;
+use super::shared::commit::{AnsweredTxn, WAITING_CONTENT_BYTES};
+use super::shared::error::Error;
+use super::shared::memory::Reserved;
+use super::shared::seen::Seen;
+use super::shared::waiting::check_wait;
 use super::write::{Intent, WriteOptions};
 use super::{Consistency, Ops};
 use kvs_client::api::code::Code;

@@ -13,10 +13,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::time::timeout;
 
-use super::access::Caller;
-use super::error::Error;
-use super::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
-use super::waiting::WaitSlot;
+use super::shared::access::Caller;
+use super::shared::error::Error;
+use super::shared::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
+use super::shared::waiting::WaitSlot;
 use super::{Lists, Ops, ResponseContent, Scan, ScanStream};
 use kvs_client::api::WATCH_HEARTBEAT;
 use kvs_core::model::record::RecordHash;

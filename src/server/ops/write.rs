@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::Ops;
-use super::access::{Caller, Right};
-use super::commit::{LocalWrite, StrongWrite};
-use super::error::Error;
-use super::memory::BodyPermit;
-use super::strong::{Consistency, redact_keys};
-use super::waiting::check_wait;
+use super::shared::access::{Caller, Right};
+use super::shared::commit::{LocalWrite, StrongWrite};
+use super::shared::error::Error;
+use super::shared::memory::BodyPermit;
+use super::shared::strong::{Consistency, redact_keys};
+use super::shared::waiting::check_wait;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::{Condition, Key, Prefix, Receipt};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;

@@ -13,10 +13,10 @@ use futures_util::FutureExt as _;
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::time::timeout;
 
-use super::access::Caller;
-use super::detached::run_to_completion;
-use super::error::Error;
-use super::handles::LeaveRequest;
+use super::shared::access::Caller;
+use super::shared::detached::run_to_completion;
+use super::shared::error::Error;
+use super::shared::handles::LeaveRequest;
 use super::{Backups, Ops};
 use kvs_client::api::code::Code;
 use kvs_client::api::{BackupBody, Left, Revocation};

@@ -1,8 +1,8 @@
 //! Adding, changing and removing sites. Any member can do that, even in `read_only` mode.
 
 use super::Admin;
-use crate::ops::commit::SetSite;
 use crate::ops::rollout::with_warnings;
+use crate::ops::shared::commit::SetSite;
 use crate::ops::{Error, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_client::api::sites::{SiteBody, SiteStatus};

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use super::Admin;
 use crate::ops::Error;
-use crate::ops::detached::run_to_completion;
-use crate::ops::strong::NO_VOTERS_HERE;
+use crate::ops::shared::detached::run_to_completion;
+use crate::ops::shared::strong::NO_VOTERS_HERE;
 use kvs_client::api::code::Code;
 use kvs_client::api::request::QuorumBody;
 use kvs_cluster::quorum::QuorumError;

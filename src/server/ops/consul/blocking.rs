@@ -11,11 +11,11 @@ use std::ops::Range;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use crate::ops::access::Caller;
-use crate::ops::error::Error;
-use crate::ops::gather::short_hash;
-use crate::ops::memory::Reserved;
-use crate::ops::waiting::{Poll, Wake, long_poll};
+use crate::ops::shared::access::Caller;
+use crate::ops::shared::error::Error;
+use crate::ops::shared::memory::Reserved;
+use crate::ops::shared::range::short_hash;
+use crate::ops::shared::waiting::{Poll, Wake, long_poll};
 use crate::ops::{Consistency, Ops};
 use kvs_core::model::Key;
 use kvs_store::feed::Scope;

@@ -3,9 +3,9 @@
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 
 use super::{Consul, is_reserved, key_concurrency};
-use crate::ops::access::Caller;
-use crate::ops::error::Error;
-use crate::ops::gather::strong_pages;
+use crate::ops::shared::access::Caller;
+use crate::ops::shared::error::Error;
+use crate::ops::shared::range::strong_pages;
 use crate::ops::{Intent, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, Prefix, TextPrefix};

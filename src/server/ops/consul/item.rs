@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use uuid::Uuid;
 
-use crate::ops::error::Error;
+use crate::ops::shared::error::Error;
 use kvs_core::model::{Condition, Content, ContentType, Expected, Key, Prefix, TextPrefix};
 use kvs_store::{Change, Entry, Lifetime};
 

@@ -175,7 +175,7 @@ fn delay_key(key: &Key) -> Key {
 mod tests {
     use super::super::sessions::session_key;
     use super::*;
-    use crate::ops::gather::short_hash;
+    use crate::ops::shared::range::short_hash;
 
     #[test]
     fn the_schema_is_pinned() {

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::blocking::{Indexed, QueryItem, ReadOptions, blocking_query};
 use super::swap::SwapOutcome::{self, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
-use crate::ops::gather::{RangeReader, by_key, short_hash};
+use crate::ops::shared::range::{RangeReader, by_key, short_hash};
 use crate::ops::{Caller, Consistency, Error, Ops, Reserved};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Condition, Expected, Key, NodeId, Prefix, SiteNumber, TextPrefix};

@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 use super::access::{Caller, ClientConnection};
 use super::budget::{Permit, Shares};
 use super::error::{Error, Extra};
-use super::{Ops, memory};
+use super::memory;
+use crate::ops::Ops;
 use kvs_client::api::code::Code;
 use kvs_core::model::patch::{Patch, PatchOperation};
 use kvs_core::model::{Key, NodeId, Prefix, SiteRecord};
@@ -41,7 +42,7 @@ const STRONG_FULL: Error = Error::fixed(
 );
 
 /// What the requests of each site share, even across connections.
-pub(super) struct SiteLimits {
+pub(in crate::ops) struct SiteLimits {
     memory: Shares<NodeId>,
     /// Bytes of strong values that are being written.
     writing: Shares<NodeId>,
@@ -51,13 +52,13 @@ pub(super) struct SiteLimits {
 }
 
 /// A site's request in progress.
-pub(super) struct ForwardedRequest {
-    pub(super) site: Arc<SiteRecord>,
+pub(in crate::ops) struct ForwardedRequest {
+    pub(in crate::ops) site: Arc<SiteRecord>,
     _memory: Permit,
 }
 
 impl SiteLimits {
-    pub(super) fn new() -> Self {
+    pub(in crate::ops) fn new() -> Self {
         Self {
             memory: Shares::new(MEMORY_BYTES_MAX),
             writing: Shares::new(STRONG_BYTES_MAX),
@@ -66,7 +67,7 @@ impl SiteLimits {
         }
     }
 
-    pub(super) fn begin(
+    pub(in crate::ops) fn begin(
         &self,
         site: Arc<SiteRecord>,
         body_bytes: usize,
@@ -104,7 +105,10 @@ impl ClientConnection for CancellationToken {
 
 impl Ops {
     /// One list keeps many reads in flight on the voters, so a site gets one at a time.
-    pub(super) async fn acquire_list_permit(&self, caller: &Caller) -> Result<Permit, Error> {
+    pub(in crate::ops) async fn acquire_list_permit(
+        &self,
+        caller: &Caller,
+    ) -> Result<Permit, Error> {
         match caller.forwarded() {
             Some(forwarded) => {
                 self.site_limits.listing.budget_for(forwarded.site.id).acquire(1).await
@@ -116,7 +120,7 @@ impl Ops {
     /// Waits until a site may make a strong request that has a uuid, and whose response has this many
     /// `results`. A register remembers 10,000 responses, and turns away any uuid that is older than
     /// one it has forgotten. So a flood could make other clients' writes fail.
-    pub(super) async fn throttle_uuid_request(
+    pub(in crate::ops) async fn throttle_uuid_request(
         &self,
         caller: &Caller,
         results: usize,
@@ -148,7 +152,7 @@ impl Ops {
     }
 
     /// Fails if the caller is a site whose quota has no room for values of these sizes.
-    pub(super) async fn check_quota(
+    pub(in crate::ops) async fn check_quota(
         &self,
         caller: &Caller,
         sizes: &[(&Key, u64)],
@@ -162,7 +166,7 @@ impl Ops {
 
     /// Reserves room for a site's strong writes until they are done. Deletes and touches always pass.
     /// The count is rough, since it comes from this node's replica.
-    pub(super) async fn reserve_strong(
+    pub(in crate::ops) async fn reserve_strong(
         &self,
         caller: &Caller,
         writes: Vec<(&Key, &Change)>,

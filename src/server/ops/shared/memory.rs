@@ -17,17 +17,17 @@ use kvs_runtime::config::LimitsConfig;
 use kvs_store::{CURRENT_BYTES_MAX, Entry, StorageError};
 
 /// Content of at least this size counts against a budget and is processed on a blocking thread.
-pub(super) const LARGE_BYTES_MIN: usize = 64 << 10;
+pub(in crate::ops) const LARGE_BYTES_MIN: usize = 64 << 10;
 /// Histories, reports and events leave out larger values.
 #[expect(clippy::cast_possible_truncation, reason = "it is 64 KiB")]
-pub(super) const SHOWN_BYTES_MAX: usize = CURRENT_BYTES_MAX as usize;
+pub(in crate::ops) const SHOWN_BYTES_MAX: usize = CURRENT_BYTES_MAX as usize;
 
 /// Memory for an envelope as a multiple of the value's size: the value plus its JSON or base64.
-pub(super) const CONTENT_FACTOR: usize = 3;
+pub(in crate::ops) const CONTENT_FACTOR: usize = 3;
 /// The maximum size of a page item without its value, assuming a fully escaped key and type.
-pub(super) const ITEM_BYTES_MAX: usize = 8 << 10;
+pub(in crate::ops) const ITEM_BYTES_MAX: usize = 8 << 10;
 /// The maximum size of a revision or `get` result without its key and value.
-pub(super) const REVISION_BYTES_MAX: usize = 2 << 10;
+pub(in crate::ops) const REVISION_BYTES_MAX: usize = 2 << 10;
 
 /// Extra memory needed to parse a JSON body, as a multiple of its size.
 const PARSING_FACTOR: usize = 2;
@@ -61,11 +61,11 @@ pub(crate) struct RequestMemory {
     /// A request that already has memory for its body could deadlock if it waited for more of it.
     parsing: Budget,
     /// Kept separate so that slow readers cannot block writers.
-    pub(super) responses: ResponseMemory,
+    pub(in crate::ops) responses: ResponseMemory,
 }
 
 impl RequestMemory {
-    pub(super) fn new(limits: &LimitsConfig) -> Self {
+    pub(in crate::ops) fn new(limits: &LimitsConfig) -> Self {
         let json_bytes_max = json_body_bytes(limits.body_bytes_max, LISTS_MAX, limits);
         let body_bytes_max = limits.value_bytes_max.max(json_bytes_max);
         Self {
@@ -110,12 +110,12 @@ pub(crate) fn json_body_bytes(size: usize, lists: usize, limits: &LimitsConfig) 
 }
 
 /// Estimates the serialized size of an envelope whose value has `bytes`.
-pub(super) fn envelope_bytes(bytes: usize) -> usize {
+pub(in crate::ops) fn envelope_bytes(bytes: usize) -> usize {
     bytes / 3 * 4 + 1024
 }
 
 /// Returns the size of a record's value, or 0 for a tombstone.
-pub(super) fn value_bytes(header: &Header) -> usize {
+pub(in crate::ops) fn value_bytes(header: &Header) -> usize {
     usize::try_from(header.content.size()).unwrap_or(usize::MAX)
 }
 
@@ -123,17 +123,17 @@ pub(super) fn value_bytes(header: &Header) -> usize {
 pub(crate) struct Reserved<T> {
     pub(crate) value: T,
     /// The estimated size of the value as JSON.
-    pub(super) text_bytes: usize,
+    pub(in crate::ops) text_bytes: usize,
     permit: Option<ResponsePermit>,
 }
 
 impl<T> Reserved<T> {
-    pub(super) fn new(value: T, text_bytes: usize, permit: Option<ResponsePermit>) -> Self {
+    pub(in crate::ops) fn new(value: T, text_bytes: usize, permit: Option<ResponsePermit>) -> Self {
         Self { value, text_bytes, permit }
     }
 
     /// Converts the value to one of about the same size.
-    pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Reserved<U> {
+    pub(in crate::ops) fn map<U>(self, convert: impl FnOnce(T) -> U) -> Reserved<U> {
         Reserved::new(convert(self.value), self.text_bytes, self.permit)
     }
 
@@ -163,7 +163,7 @@ impl<T> Reserved<T> {
 }
 
 impl Reserved<Entry> {
-    pub(super) fn entry(entry: Entry, permit: Option<ResponsePermit>) -> Self {
+    pub(in crate::ops) fn entry(entry: Entry, permit: Option<ResponsePermit>) -> Self {
         let text_bytes = envelope_bytes(entry.content_bytes());
         Self::new(entry, text_bytes, permit)
     }
@@ -179,7 +179,7 @@ impl Reserved<Entry> {
 }
 
 /// Memory for responses that have not been sent yet.
-pub(super) struct ResponseMemory {
+pub(in crate::ops) struct ResponseMemory {
     /// Each budget applies to the responses above its size. The last one applies to all.
     classes: [(usize, Budget); RESPONSE_CLASSES.len()],
     addresses: AddressShares,
@@ -187,7 +187,7 @@ pub(super) struct ResponseMemory {
 
 /// Memory reserved for one response. Released on drop.
 #[derive(Debug)]
-pub(super) struct ResponsePermit(Vec<Permit>);
+pub(in crate::ops) struct ResponsePermit(Vec<Permit>);
 
 impl ResponseMemory {
     fn new(bytes_max: usize) -> Self {
@@ -201,13 +201,13 @@ impl ResponseMemory {
     }
 
     /// Returns whether a response of this size would get its memory without waiting for others.
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    pub(in crate::ops) fn has_room(&self, bytes: usize) -> bool {
         self.budgets(bytes).all(|budget| budget.try_acquire(bytes).is_some())
     }
 
     /// Reserves memory for a response, failing with `overloaded` after [`PERMIT_WAIT`]. Small
     /// responses need no permit.
-    pub(super) async fn permit(
+    pub(in crate::ops) async fn permit(
         &self,
         client: Option<IpAddr>,
         bytes: usize,
@@ -229,7 +229,7 @@ impl ResponseMemory {
 
     /// Reserves `bytes`, then reads. If the data has grown in the meantime, so that it `needs`
     /// more, this starts again.
-    pub(super) async fn read<T, F: Future<Output = Result<T, StorageError>>>(
+    pub(in crate::ops) async fn read<T, F: Future<Output = Result<T, StorageError>>>(
         &self,
         client: Option<IpAddr>,
         mut bytes: usize,
@@ -249,7 +249,7 @@ impl ResponseMemory {
     /// Reads something whose size is not known beforehand. It calls `read` with growing `limits`,
     /// each once it has the memory that this limit `needs`, until that returns something. Returns
     /// `None` if even the largest limit is too small.
-    pub(super) async fn read_within<T, F: Future<Output = Result<Option<T>, Error>>>(
+    pub(in crate::ops) async fn read_within<T, F: Future<Output = Result<Option<T>, Error>>>(
         &self,
         client: Option<IpAddr>,
         limits: RangeInclusive<usize>,
@@ -270,7 +270,7 @@ impl ResponseMemory {
 
 impl ResponsePermit {
     /// Releases everything beyond `bytes`.
-    pub(super) fn shrink(&mut self, bytes: usize) {
+    pub(in crate::ops) fn shrink(&mut self, bytes: usize) {
         for permit in &mut self.0 {
             permit.shrink(bytes);
         }
@@ -303,12 +303,12 @@ pub(crate) struct BodyPermit {
     client: Option<IpAddr>,
     bytes_max: usize,
     /// The size of the body, once it is complete.
-    pub(super) size: usize,
+    pub(in crate::ops) size: usize,
 }
 
 impl BodyPermit {
     /// Creates an empty permit that may grow to `bytes_max`. `client` is
-    /// [`Caller::address`](super::Caller::address).
+    /// [`Caller::address`](crate::ops::Caller::address).
     pub(crate) fn new(client: Option<IpAddr>, bytes_max: usize) -> Self {
         Self { client, bytes_max, ..Self::default() }
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-use super::Ops;
 use super::access::{Bounds, Caller, Claims, ClientConnection, Rights};
 use super::error::{Error, Extra};
+use crate::ops::Ops;
 use kvs_core::model::SiteRecord;
 use kvs_store::audit::{Author, RejectedAccess};
 

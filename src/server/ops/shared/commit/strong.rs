@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::ops::strong::poll_interval;
-use crate::ops::waiting::{Poll, Wake, long_poll};
+use crate::ops::shared::strong::poll_interval;
+use crate::ops::shared::waiting::{Poll, Wake, long_poll};
 use crate::ops::{Consistency, Ops};
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::condition::Current;

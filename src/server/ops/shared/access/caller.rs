@@ -10,7 +10,7 @@ use super::right::{check_not_internal, check_unreserved};
 use super::scope::{TokenScope, covered_parts, covers_all, escaped, overlap};
 use super::site::Bounds;
 use super::token::{Claims, Token};
-use crate::ops::error::{Error, Extra};
+use crate::ops::shared::error::{Error, Extra};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Prefix, TextPrefix};
 use kvs_store::audit::Author;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::token::Token;
-use crate::ops::error::{Error, Extra};
+use crate::ops::shared::error::{Error, Extra};
 use kvs_client::api::code::Code;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::LimitsConfig;

@@ -11,7 +11,7 @@ use futures_util::{StreamExt as _, stream};
 use super::access::Caller;
 use super::error::Error;
 use super::memory::{self, CONTENT_FACTOR, LARGE_BYTES_MIN, Reserved, ResponsePermit};
-use super::{Consistency, Ops};
+use crate::ops::{Consistency, Ops};
 use kvs_client::api::code::Code;
 use kvs_cluster::quorum::{ListPage, Pages, QuorumError};
 use kvs_core::model::{Key, TextPrefix};
@@ -23,40 +23,40 @@ const WHOLE_KEYS_MAX: usize = 1000;
 /// The limit that such a list tries first. It is generous, since each trial asks the voters again.
 const WHOLE_BYTES_MIN: usize = 1 << 20;
 /// The size of the values on one page of a larger range. Any two strong values fit.
-pub(super) const PAGE_BYTES_MAX: usize = 1 << 20;
+pub(in crate::ops) const PAGE_BYTES_MAX: usize = 1 << 20;
 /// What an entry counts for, besides its key and value.
 const ENTRY_BYTES: usize = 256;
 
 /// Returns the name to list a key under, or `None` to leave it out.
-pub(super) type KeyNamer = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
+pub(in crate::ops) type KeyNamer = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
 
 /// Reads whole ranges. On this node, each is one snapshot, except for large values.
-pub(super) struct RangeReader<'a> {
-    pub(super) ops: &'a Ops,
-    pub(super) caller: &'a Caller,
+pub(in crate::ops) struct RangeReader<'a> {
+    pub(in crate::ops) ops: &'a Ops,
+    pub(in crate::ops) caller: &'a Caller,
     /// They must not overlap, and the caller must have the right to read them.
-    pub(super) parts: Vec<Scope>,
-    pub(super) consistency: Consistency,
-    pub(super) with_values: bool,
+    pub(in crate::ops) parts: Vec<Scope>,
+    pub(in crate::ops) consistency: Consistency,
+    pub(in crate::ops) with_values: bool,
     /// Whether the voters have to answer [promptly](Ops::with_short_timeout).
-    pub(super) is_urgent: bool,
+    pub(in crate::ops) is_urgent: bool,
 }
 
 /// A range that pages can be cut from.
 #[derive(Default)]
-pub(super) struct WholeRange {
-    pub(super) entries: BTreeMap<Key, Entry>,
+pub(in crate::ops) struct WholeRange {
+    pub(in crate::ops) entries: BTreeMap<Key, Entry>,
     bytes: usize,
     memory: Option<ResponsePermit>,
 }
 
 /// A range for a response that has no pages.
 #[derive(Default)]
-pub(super) struct NamedRange {
+pub(in crate::ops) struct NamedRange {
     /// The first key of each name.
-    pub(super) entries: BTreeMap<String, (Key, Entry)>,
+    pub(in crate::ops) entries: BTreeMap<String, (Key, Entry)>,
     /// Covers the key and version of everything that has a name, in whichever order they came.
-    pub(super) digest: u64,
+    pub(in crate::ops) digest: u64,
     bytes: usize,
 }
 
@@ -95,7 +95,7 @@ impl FirstNames {
 
 impl RangeReader<'_> {
     /// Whether one read gives the range as it was at a single moment.
-    pub(super) fn is_snapshot(&self) -> bool {
+    pub(in crate::ops) fn is_snapshot(&self) -> bool {
         match self.parts.as_slice() {
             _ if self.consistency == Consistency::Local => true,
             [] | [Scope::Key(_)] => true,
@@ -106,7 +106,7 @@ impl RangeReader<'_> {
     }
 
     /// Reads the keys that have a name, or fails with `body_too_large` beyond `limits.body_bytes_max`.
-    pub(super) async fn read_range(
+    pub(in crate::ops) async fn read_range(
         &self,
         naming: &KeyNamer,
     ) -> Result<Reserved<NamedRange>, Error> {
@@ -164,7 +164,7 @@ impl RangeReader<'_> {
     }
 
     /// Reads everything from the quorum, or returns `None` if that is too much.
-    pub(super) async fn read_whole(&self) -> Result<Option<WholeRange>, Error> {
+    pub(in crate::ops) async fn read_whole(&self) -> Result<Option<WholeRange>, Error> {
         debug_assert_eq!(self.consistency, Consistency::Quorum, "the store has its own pages");
         let _permit = self.ops.acquire_list_permit(self.caller).await?;
         let found = self.ops.memory.responses.read_within(
@@ -203,7 +203,7 @@ impl RangeReader<'_> {
     /// Reads one key for each of the first names from the quorum, and returns how many of them make
     /// a page. If the range goes on, there is one more. `naming` has to keep the order of the keys.
     /// The caller must have its [permit](Ops::acquire_list_permit).
-    pub(super) async fn read_page(
+    pub(in crate::ops) async fn read_page(
         &self,
         after: Option<&Key>,
         naming: impl Fn(&Key) -> Option<String>,
@@ -272,7 +272,7 @@ impl RangeReader<'_> {
 }
 
 /// Starts to read the values in `scope` from the majority, in no order.
-pub(super) async fn strong_pages<'a>(
+pub(in crate::ops) async fn strong_pages<'a>(
     ops: &'a Ops,
     scope: &Scope,
     after: Option<&Key>,
@@ -289,11 +289,11 @@ pub(super) async fn strong_pages<'a>(
 }
 
 /// Lists every key under its own name.
-pub(super) fn by_key() -> KeyNamer {
+pub(in crate::ops) fn by_key() -> KeyNamer {
     Arc::new(|key| Some(key.to_string()))
 }
 
-pub(super) fn too_large_for_a_tag() -> Error {
+pub(in crate::ops) fn too_large_for_a_tag() -> Error {
     let detail = format!(
         "a conditional listing from the quorum can cover at most {WHOLE_KEYS_MAX} keys and \
          limits.body_bytes_max of values; use a narrower prefix, or omit If-Match and If-None-Match"
@@ -302,7 +302,7 @@ pub(super) fn too_large_for_a_tag() -> Error {
 }
 
 /// Hashes the concatenation of `parts`.
-pub(super) fn short_hash(parts: &[&[u8]]) -> u64 {
+pub(in crate::ops) fn short_hash(parts: &[&[u8]]) -> u64 {
     let mut hasher = blake3::Hasher::new();
     for part in parts {
         hasher.update(part);

@@ -12,43 +12,43 @@ use tokio::time::timeout;
 use super::error::Error;
 
 /// How long a request waits for memory before failing with `overloaded`.
-pub(super) const PERMIT_WAIT: Duration = Duration::from_secs(5);
+pub(in crate::ops) const PERMIT_WAIT: Duration = Duration::from_secs(5);
 
 /// An amount that requests borrow from, in the order of their arrival. A request for more than the
 /// whole budget takes all of it, or it could never be served.
-pub(super) struct Budget {
+pub(in crate::ops) struct Budget {
     left: Arc<Semaphore>,
     size: usize,
 }
 
 /// A part of a [`Budget`], which it returns to on drop. The default is empty.
 #[derive(Debug, Default)]
-pub(super) struct Permit(Option<OwnedSemaphorePermit>);
+pub(in crate::ops) struct Permit(Option<OwnedSemaphorePermit>);
 
 /// A budget of the same size for each owner, so that one client cannot crowd out the others. It is
 /// forgotten once its last permit has been dropped.
-pub(super) struct Shares<K> {
+pub(in crate::ops) struct Shares<K> {
     size: usize,
     in_use: Mutex<HashMap<K, Weak<Semaphore>>>,
 }
 
 impl Budget {
-    pub(super) fn new(size: usize) -> Self {
+    pub(in crate::ops) fn new(size: usize) -> Self {
         Self { left: Arc::new(Semaphore::new(size.clamp(1, Semaphore::MAX_PERMITS))), size }
     }
 
-    pub(super) fn available(&self) -> usize {
+    pub(in crate::ops) fn available(&self) -> usize {
         self.left.available_permits()
     }
 
     /// Takes `amount` if that needs no waiting.
-    pub(super) fn try_acquire(&self, amount: usize) -> Option<Permit> {
+    pub(in crate::ops) fn try_acquire(&self, amount: usize) -> Option<Permit> {
         let taken = Arc::clone(&self.left).try_acquire_many_owned(self.capped(amount)).ok()?;
         Some(Permit(Some(taken)))
     }
 
     /// Takes `amount`, or fails with `overloaded` after [`PERMIT_WAIT`].
-    pub(super) async fn acquire(&self, amount: usize) -> Result<Permit, Error> {
+    pub(in crate::ops) async fn acquire(&self, amount: usize) -> Result<Permit, Error> {
         if let Some(permit) = self.try_acquire(amount) {
             return Ok(permit);
         }
@@ -65,16 +65,16 @@ impl Budget {
 }
 
 impl Permit {
-    pub(super) fn amount(&self) -> usize {
+    pub(in crate::ops) fn amount(&self) -> usize {
         self.0.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::ops) fn is_empty(&self) -> bool {
         self.amount() == 0
     }
 
     /// Adds a permit of the same budget.
-    pub(super) fn merge(&mut self, more: Self) {
+    pub(in crate::ops) fn merge(&mut self, more: Self) {
         let Some(more) = more.0 else { return };
         match &mut self.0 {
             Some(own) => own.merge(more),
@@ -83,7 +83,7 @@ impl Permit {
     }
 
     /// Returns everything beyond `amount` to the budget.
-    pub(super) fn shrink(&mut self, amount: usize) {
+    pub(in crate::ops) fn shrink(&mut self, amount: usize) {
         if let Some(own) = &mut self.0 {
             drop(own.split(own.num_permits().saturating_sub(amount)));
         }
@@ -91,11 +91,11 @@ impl Permit {
 }
 
 impl<K: Hash + Eq> Shares<K> {
-    pub(super) fn new(size: usize) -> Self {
+    pub(in crate::ops) fn new(size: usize) -> Self {
         Self { size, in_use: Mutex::default() }
     }
 
-    pub(super) fn budget_for(&self, owner: K) -> Budget {
+    pub(in crate::ops) fn budget_for(&self, owner: K) -> Budget {
         let mut in_use = self.in_use.lock();
         if let Some(left) = in_use.get(&owner).and_then(Weak::upgrade) {
             return Budget { left, size: self.size };

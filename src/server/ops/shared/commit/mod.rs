@@ -20,11 +20,11 @@ use tokio::sync::OwnedMutexGuard;
 use uuid::Uuid;
 
 pub use readers::{QuorumReader, StoreReader};
-pub(super) use swap_queues::SwapQueues;
-pub(super) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};
+pub(in crate::ops) use swap_queues::SwapQueues;
+pub(in crate::ops) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};
 
 use super::detached::run_to_completion;
-use super::{Caller, Error, Ops, Right, WriteOptions};
+use crate::ops::{Caller, Error, Ops, Right, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_client::api::manifest::is_head;
 use kvs_cluster::quorum::QuorumError;
@@ -62,7 +62,7 @@ impl Ops {
     /// If the client leaves or its token becomes invalid, a write stops waiting for its conditions.
     /// A write that is already under way finishes, and returns its true outcome.
     #[expect(private_bounds, reason = "an implementation gets the store, so all of them are here")]
-    pub(super) async fn commit<T: Send + 'static, W: Commit<T>>(
+    pub(in crate::ops) async fn commit<T: Send + 'static, W: Commit<T>>(
         self: &Arc<Self>,
         caller: &Caller,
         write: W,
@@ -130,10 +130,10 @@ fn check_not_head(key: &Key, change: &Change) -> Result<(), Error> {
 }
 
 /// A write of one key that this node decides.
-pub(super) struct LocalWrite {
-    pub(super) write: Write,
+pub(in crate::ops) struct LocalWrite {
+    pub(in crate::ops) write: Write,
     /// Whether to queue behind other clients that swap the key.
-    pub(super) queue: bool,
+    pub(in crate::ops) queue: bool,
 }
 
 impl Commit<Result<Receipt, WriteError>> for LocalWrite {
@@ -160,7 +160,7 @@ impl Commit<Result<Receipt, WriteError>> for LocalWrite {
 }
 
 /// A write of one key that the quorum decides.
-pub(super) struct StrongWrite(pub(super) Write);
+pub(in crate::ops) struct StrongWrite(pub(in crate::ops) Write);
 
 impl Commit<Result<Receipt, QuorumError>> for StrongWrite {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
@@ -179,7 +179,7 @@ impl Commit<Result<Receipt, QuorumError>> for StrongWrite {
 }
 
 /// Deletes the local keys in a range, in batches.
-pub(super) struct DeleteInSteps(pub(super) Scope);
+pub(in crate::ops) struct DeleteInSteps(pub(in crate::ops) Scope);
 
 impl Commit<Result<u64, WriteError>> for DeleteInSteps {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
@@ -201,12 +201,12 @@ impl Commit<Result<u64, WriteError>> for DeleteInSteps {
 }
 
 /// Deletes the local keys below a prefix, if the range has one of the `tags`.
-pub(super) struct DeleteAtomically {
-    pub(super) prefix: Prefix,
-    pub(super) tags: Tags,
-    pub(super) keys_max: usize,
+pub(in crate::ops) struct DeleteAtomically {
+    pub(in crate::ops) prefix: Prefix,
+    pub(in crate::ops) tags: Tags,
+    pub(in crate::ops) keys_max: usize,
     /// Held until the writer is done, even if the client leaves.
-    pub(super) guard: OwnedMutexGuard<()>,
+    pub(in crate::ops) guard: OwnedMutexGuard<()>,
 }
 
 impl Commit<Result<u64, WriteError>> for DeleteAtomically {
@@ -224,12 +224,12 @@ impl Commit<Result<u64, WriteError>> for DeleteAtomically {
 }
 
 /// Removes reports of the lost write `uuid` of `key`, and counts them.
-pub(super) struct Dismiss {
-    pub(super) key: Key,
-    pub(super) uuid: Uuid,
-    pub(super) includes_own: bool,
+pub(in crate::ops) struct Dismiss {
+    pub(in crate::ops) key: Key,
+    pub(in crate::ops) uuid: Uuid,
+    pub(in crate::ops) includes_own: bool,
     /// The internal keys at which sites have reported it.
-    pub(super) places: Vec<Key>,
+    pub(in crate::ops) places: Vec<Key>,
 }
 
 impl Commit<Result<u64, WriteError>> for Dismiss {
@@ -254,10 +254,10 @@ impl Commit<Result<u64, WriteError>> for Dismiss {
 }
 
 /// Adds or changes a site or, without a `change`, removes it. Tells whether the site is new.
-pub(super) struct SetSite {
-    pub(super) hub: Hub,
-    pub(super) name: String,
-    pub(super) change: Option<SiteChange>,
+pub(in crate::ops) struct SetSite {
+    pub(in crate::ops) hub: Hub,
+    pub(in crate::ops) name: String,
+    pub(in crate::ops) change: Option<SiteChange>,
 }
 
 impl Commit<Result<bool, SiteError>> for SetSite {

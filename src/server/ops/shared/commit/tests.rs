@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::http::tests::rig;
-use crate::ops::access::Bounds;
+use crate::ops::shared::access::Bounds;
 use kvs_core::model::{Condition, Expected, SiteScope};
 use kvs_store::testing::{expecting, key, put};
 use kvs_store::{Change, Operation, Txn};

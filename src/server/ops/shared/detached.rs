@@ -11,14 +11,14 @@ use tokio_util::task::TaskTracker;
 
 /// Runs `work`, and moves it to `tasks` if the returned future is dropped early. Spawning it at
 /// once would cost every write two more wake-ups.
-pub(super) fn run_to_completion<T>(
+pub(in crate::ops) fn run_to_completion<T>(
     tasks: &TaskTracker,
     work: impl Future<Output = T> + Send + 'static,
 ) -> Detachable<'_, T> {
     Detachable { work: Some(Box::pin(work)), tasks }
 }
 
-pub(super) struct Detachable<'a, T: 'static> {
+pub(in crate::ops) struct Detachable<'a, T: 'static> {
     work: Option<BoxFuture<'static, T>>,
     tasks: &'a TaskTracker,
 }

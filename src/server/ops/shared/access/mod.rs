@@ -25,17 +25,17 @@ use tokio::sync::watch;
 
 pub(crate) use caller::{Caller, ClientConnection};
 use expiring::ExpiringTokens;
-pub(super) use in_flight::WritesInFlight;
+pub(in crate::ops) use in_flight::WritesInFlight;
 pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;
 pub(crate) use right::Right;
 pub use scope::TokenScope;
-pub(super) use site::Bounds;
+pub(in crate::ops) use site::Bounds;
 pub(crate) use site::Rights;
 use token::Token;
 pub use token::{Claims, TokenError, read as read_token, sign as sign_token};
 
-use crate::ops::error::Error;
+use crate::ops::shared::error::Error;
 use kvs_client::api::code::Code;
 use kvs_client::api::{ExpiringToken, Tokens};
 use kvs_core::model::Timestamp;
@@ -57,7 +57,7 @@ const CLOSED: Error = Error::fixed(
      a prefix that has private files",
 );
 
-pub(super) struct AccessControl {
+pub(in crate::ops) struct AccessControl {
     /// `None` if authentication is disabled.
     keys: Option<watch::Receiver<Arc<PublicKeys>>>,
     /// Contains the revocation list.
@@ -75,7 +75,7 @@ pub(super) struct AccessControl {
 }
 
 impl AccessControl {
-    pub(super) fn new(
+    pub(in crate::ops) fn new(
         keys: Option<watch::Receiver<Arc<PublicKeys>>>,
         system: watch::Receiver<Arc<SystemSet>>,
         config: &Arc<Config>,
@@ -104,7 +104,7 @@ impl AccessControl {
     ///
     /// # Errors
     /// `unauthenticated` or `rate_limited`.
-    pub(super) fn authenticate(
+    pub(in crate::ops) fn authenticate(
         &self,
         token: Option<&str>,
         is_admin: bool,
@@ -140,18 +140,18 @@ impl AccessControl {
     }
 
     /// Counts a request that needs no token against the rate limits of its address.
-    pub(super) fn admit_anonymous(&self, client: Option<IpAddr>) -> Result<(), Error> {
+    pub(in crate::ops) fn admit_anonymous(&self, client: Option<IpAddr>) -> Result<(), Error> {
         self.rates.count(None, self.limited_address(client))
     }
 
     /// Returns the claims of a correctly signed token, even if it is expired or revoked.
-    pub(super) fn claims(&self, token: &str) -> Option<Claims> {
+    pub(in crate::ops) fn claims(&self, token: &str) -> Option<Claims> {
         let keys = Arc::clone(&self.keys.as_ref()?.borrow());
         token::verify(token, &keys).ok().map(|token| token.claims)
     }
 
     /// Describes the tokens that this node accepts, unless it requires none.
-    pub(super) fn tokens(&self) -> Option<Tokens> {
+    pub(in crate::ops) fn tokens(&self) -> Option<Tokens> {
         let keys = self.keys.as_ref()?.borrow().thumbprints();
         let mut expiring = self.expiring.list(self.clock.now());
         expiring.retain(|claims| !self.system.borrow().is_revoked(&claims.jti));
@@ -164,7 +164,7 @@ impl AccessControl {
     }
 
     /// Fails if the caller's token has become invalid since it was verified.
-    pub(super) fn recheck(&self, caller: &Caller) -> Result<(), TokenError> {
+    pub(in crate::ops) fn recheck(&self, caller: &Caller) -> Result<(), TokenError> {
         let (Some(token), Some(keys)) = (caller.verified_token(), &self.keys) else {
             return Ok(());
         };
@@ -180,7 +180,7 @@ impl AccessControl {
     }
 
     /// Waits until the caller's token becomes invalid, and returns the reason.
-    pub(super) async fn await_invalidation(&self, caller: &Caller) -> TokenError {
+    pub(in crate::ops) async fn await_invalidation(&self, caller: &Caller) -> TokenError {
         let (Some(token), Some(keys)) = (caller.verified_token(), &self.keys) else {
             return pending().await;
         };

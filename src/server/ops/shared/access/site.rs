@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::scope::{covered_parts, covers_all, overlap};
 use super::token::Token;
 use super::{AccessControl, Caller, Claims, Right};
-use crate::ops::error::Error;
-use crate::ops::forwarded::ForwardedRequest;
+use crate::ops::shared::error::Error;
+use crate::ops::shared::forwarded::ForwardedRequest;
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, Prefix, SiteRecord, SiteScope, TextPrefix, quoted};
 

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use super::{Commit, Context, StoreReader, check_not_head, strong};
-use crate::ops::memory::{self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit};
-use crate::ops::strong::redact_keys;
+use crate::ops::shared::memory::{
+    self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit,
+};
+use crate::ops::shared::strong::redact_keys;
 use crate::ops::txn::{CommittedTxn, returns_values};
 use crate::ops::{Caller, Error, Ops, Seen};
 use kvs_client::api::code::Code;

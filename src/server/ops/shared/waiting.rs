@@ -10,11 +10,11 @@ use futures_util::future::{BoxFuture, OptionFuture, select_all};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
-use super::Ops;
 use super::access::{Caller, TokenError};
 use super::budget::{Budget, Permit, Shares};
 use super::error::Error;
 use super::memory::LARGE_BYTES_MIN;
+use crate::ops::Ops;
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, NodeId};
 use kvs_runtime::config::LimitsConfig;
@@ -42,7 +42,7 @@ const CLIENT_LEFT: &str = "the waiting request was cancelled because the client 
                            the connection; keep it open until the response arrives";
 
 /// What a waiting request has found when it polled its data.
-pub(super) enum Poll<T> {
+pub(in crate::ops) enum Poll<T> {
     Ready(T),
     /// Nothing that it waits for. The value is the result if time runs out before the next poll.
     Pending(T, Wake),
@@ -50,23 +50,23 @@ pub(super) enum Poll<T> {
 
 /// When to poll again, besides after a change in the request's scope.
 #[derive(Default)]
-pub(super) struct Wake {
-    pub(super) after: Option<Duration>,
-    pub(super) when: Option<BoxFuture<'static, ()>>,
+pub(in crate::ops) struct Wake {
+    pub(in crate::ops) after: Option<Duration>,
+    pub(in crate::ops) when: Option<BoxFuture<'static, ()>>,
     /// Other keys that the data depends on.
-    pub(super) keys: BTreeSet<Key>,
+    pub(in crate::ops) keys: BTreeSet<Key>,
 }
 
 impl<T> Poll<T> {
     /// The result for a request that does not wait.
-    pub(super) fn into_value(self) -> T {
+    pub(in crate::ops) fn into_value(self) -> T {
         let (Self::Ready(value) | Self::Pending(value, _)) = self;
         value
     }
 }
 
 impl Wake {
-    pub(super) fn after(pause: Duration) -> Self {
+    pub(in crate::ops) fn after(pause: Duration) -> Self {
         Self { after: Some(pause), ..Self::default() }
     }
 }
@@ -78,7 +78,7 @@ impl Wake {
 ///
 /// A node that has long been cut off refuses strong requests at once. A poll that needs the quorum
 /// therefore gives the route `route_wait` to come back first.
-pub(super) async fn long_poll<T, E, F: Future<Output = Result<Poll<T>, E>>>(
+pub(in crate::ops) async fn long_poll<T, E, F: Future<Output = Result<Poll<T>, E>>>(
     ops: &Ops,
     scope: Scope,
     (until, route_wait): (Instant, Option<Duration>),
@@ -138,7 +138,7 @@ pub(super) async fn long_poll<T, E, F: Future<Output = Result<Poll<T>, E>>>(
 
 impl Ops {
     /// Occupies a place for a waiting read, and returns the error once it may wait no longer.
-    pub(super) async fn hold_wait_slot(&self, caller: &Caller) -> Error {
+    pub(in crate::ops) async fn hold_wait_slot(&self, caller: &Caller) -> Error {
         match self.reserve_wait(caller, 0) {
             Ok(_place) => self.await_abort(caller).await,
             Err(overloaded) => overloaded,
@@ -152,7 +152,11 @@ impl Ops {
     }
 
     /// Reserves a place for a waiting request with a body of `bytes`, or fails with `overloaded`.
-    pub(super) fn reserve_wait(&self, caller: &Caller, bytes: usize) -> Result<WaitSlot, Error> {
+    pub(in crate::ops) fn reserve_wait(
+        &self,
+        caller: &Caller,
+        bytes: usize,
+    ) -> Result<WaitSlot, Error> {
         let bytes = Some(REQUEST_BYTES + bytes);
         let mut permits = self.waits.reserve(caller.address, caller.token_id(), bytes)?;
         if let Some(site) = caller.site() {
@@ -162,14 +166,14 @@ impl Ops {
     }
 
     /// Reserves a place for a watch, or fails with `overloaded`.
-    pub(super) fn reserve_watch(&self, caller: &Caller) -> Result<WaitSlot, Error> {
+    pub(in crate::ops) fn reserve_watch(&self, caller: &Caller) -> Result<WaitSlot, Error> {
         let permits = self.waits.reserve(caller.address, caller.token_id(), None)?;
         Ok(WaitSlot::new(permits, &self.metrics().watchers))
     }
 
     /// Waits until this site loses a part of the caller's scope. It is about to drop those keys, and
     /// a waiting request would take them for deleted.
-    pub(super) async fn await_scope_narrowed(&self, caller: &Caller) {
+    pub(in crate::ops) async fn await_scope_narrowed(&self, caller: &Caller) {
         match caller.own_scope() {
             Some(scope) => Box::pin(self.store().narrowed(scope)).await,
             None => pending().await,
@@ -177,7 +181,7 @@ impl Ops {
     }
 
     /// Waits until the client disconnects or loses some of its rights, and returns the error.
-    pub(super) async fn await_interruption(&self, caller: &Caller) -> Error {
+    pub(in crate::ops) async fn await_interruption(&self, caller: &Caller) -> Error {
         let closed = async {
             match &caller.connection {
                 Some(connection) => connection.closed().await,
@@ -212,7 +216,7 @@ fn invalidated_error(why: &TokenError) -> Error {
     ))
 }
 
-pub(super) fn check_wait(wait: Option<Duration>) -> Result<Option<Duration>, Error> {
+pub(in crate::ops) fn check_wait(wait: Option<Duration>) -> Result<Option<Duration>, Error> {
     if wait > Some(WAIT_MAX) {
         return Err(Error::bad(
             "`wait` can be at most 5 minutes; repeat the request to wait longer",
@@ -222,7 +226,7 @@ pub(super) fn check_wait(wait: Option<Duration>) -> Result<Option<Duration>, Err
 }
 
 /// The capacity that one waiting request or watch uses. Released on drop.
-pub(super) struct WaitSlot {
+pub(in crate::ops) struct WaitSlot {
     _permits: Vec<Permit>,
     gauge: Gauge,
 }
@@ -241,7 +245,7 @@ impl Drop for WaitSlot {
 }
 
 /// Limits on waiting requests and watches.
-pub(super) struct WaitLimits {
+pub(in crate::ops) struct WaitLimits {
     connections: WaitLimit,
     requests: WaitLimit,
     bytes: WaitLimit,
@@ -270,7 +274,7 @@ impl WaitLimit {
 }
 
 impl WaitLimits {
-    pub(super) fn new(limits: &LimitsConfig) -> Self {
+    pub(in crate::ops) fn new(limits: &LimitsConfig) -> Self {
         Self {
             // Leave some connections for ordinary requests.
             connections: WaitLimit::new(limits.connections_max / 4 * 3),

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::Ops;
 use super::error::Error;
+use crate::ops::Ops;
 use kvs_client::api::code::Code;
 use kvs_cluster::site::HubStream;
 use kvs_core::model::Dot;
@@ -21,7 +21,7 @@ impl Ops {
     }
 
     /// Fails on a site. `advice` completes the sentence "this node is a site".
-    pub(super) fn check_not_site(&self, advice: &str) -> Result<(), Error> {
+    pub(in crate::ops) fn check_not_site(&self, advice: &str) -> Result<(), Error> {
         if self.is_site() {
             return Err(Error::new(Code::FeatureDisabled, format!("this node is a site{advice}")));
         }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::Caller;
 use super::scope::{TokenScope, escaped};
 use crate::ops::consul::{RESERVED, is_reserved};
-use crate::ops::error::Error;
+use crate::ops::shared::error::Error;
 use kvs_client::api::code::Code;
 use kvs_core::model::{Condition, Expected, Key, Tags};
 use kvs_store::{Change, Operation, Txn, Write};

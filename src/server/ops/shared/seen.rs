@@ -9,11 +9,11 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
-use super::Ops;
 use super::access::Caller;
 use super::commit::StoreReader;
 use super::error::Error;
 use super::waiting::check_wait;
+use crate::ops::Ops;
 use kvs_client::api::code::Code;
 use kvs_core::model::{Dot, Key};
 use kvs_core::proto::context::Run;
@@ -42,7 +42,10 @@ impl Seen {
 
     /// Names the current records of `keys`. A retry can rebuild this, even after a restart. May
     /// block.
-    pub(super) fn of_records(store: &StoreReader, keys: &[Key]) -> Result<Self, StorageError> {
+    pub(in crate::ops) fn of_records(
+        store: &StoreReader,
+        keys: &[Key],
+    ) -> Result<Self, StorageError> {
         let mut runs: Vec<Run> = Vec::new();
         for key in keys {
             let Some(dot) = store.dot_of(key)? else { continue };
@@ -59,7 +62,7 @@ impl Seen {
     }
 
     /// Names every write that this process has made.
-    pub(super) fn all_own_writes(store: &StoreReader) -> Self {
+    pub(in crate::ops) fn all_own_writes(store: &StoreReader) -> Self {
         Self(store.writes_so_far().into_iter().collect())
     }
 

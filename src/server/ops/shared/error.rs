@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use uuid::Uuid;
 
-use super::{Consistency, Seen};
+use crate::ops::{Consistency, Seen};
 use kvs_client::api::code::{Code, UUID_FORGOTTEN};
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::patch::PatchError;
@@ -112,7 +112,7 @@ impl Error {
         Self { detail: detail.into(), ..Self::fixed(code, "") }
     }
 
-    pub(super) fn read_at(self, position: FeedPosition) -> Self {
+    pub(in crate::ops) fn read_at(self, position: FeedPosition) -> Self {
         Self { position: Some(position), ..self }
     }
 
@@ -174,7 +174,7 @@ impl Error {
     }
 
     /// Converts the error from a write to `key`. `is_hidden` says that the caller may not read it.
-    pub(super) fn of_write(error: WriteError, key: &Key, is_hidden: bool) -> Self {
+    pub(in crate::ops) fn of_write(error: WriteError, key: &Key, is_hidden: bool) -> Self {
         let failed = |current: Option<Box<Entry>>, test| {
             let current = current.map(|entry| (key.clone(), *entry));
             Self::precondition_failed(FailedCondition { current, is_hidden, test })

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::Ops;
 use super::access::Caller;
 use super::error::Error;
+use crate::ops::Ops;
 use kvs_client::api::code::Code;
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::{Header, Key};
@@ -13,7 +13,7 @@ use kvs_store::WriteError;
 /// The shortest pause before a strong key whose value is about to expire is read again.
 const READ_AGAIN_MIN: Duration = Duration::from_millis(5);
 
-pub(super) const NO_VOTERS_HERE: &str =
+pub(in crate::ops) const NO_VOTERS_HERE: &str =
     ", and its hub asks the voters for it; run `kvs quorum` on a member";
 
 /// Who answers a read.
@@ -28,7 +28,7 @@ pub(crate) enum Consistency {
 impl Consistency {
     /// Decides who answers a read, which is `self` unless the client has `asked` otherwise. Returns
     /// `None` for ordinary keys, which leave no choice.
-    pub(super) fn unless_overridden(
+    pub(in crate::ops) fn unless_overridden(
         self,
         asked: Option<Self>,
         is_strong: bool,
@@ -54,7 +54,7 @@ impl Consistency {
 impl Ops {
     /// Returns how long a waiting request may wait for a route to the majority, if it needs one. Any
     /// longer would keep its client from trying another node.
-    pub(super) fn route_wait(&self, by: Option<Consistency>) -> Option<Duration> {
+    pub(in crate::ops) fn route_wait(&self, by: Option<Consistency>) -> Option<Duration> {
         (by == Some(Consistency::Quorum)).then_some(self.config().quorum.timeout)
     }
 
@@ -62,7 +62,7 @@ impl Ops {
     ///
     /// A failed read is all that tells a holder on a cut-off node to stop, and Consul's clients try
     /// four times. With the whole timeout for each, a holder could outlast its session.
-    pub(super) async fn with_short_timeout<T, E: Into<Error>>(
+    pub(in crate::ops) async fn with_short_timeout<T, E: Into<Error>>(
         &self,
         read: impl Future<Output = Result<T, E>>,
     ) -> Result<T, Error> {
@@ -79,7 +79,7 @@ impl Ops {
 
 /// Returns when a request that waits for a strong key has to read it again, even if this node's
 /// replica does not change. The replica may miss a write, and it expires values by another clock.
-pub(super) fn poll_interval(ops: &Ops, current: Option<&Header>) -> Duration {
+pub(in crate::ops) fn poll_interval(ops: &Ops, current: Option<&Header>) -> Duration {
     let interval = ops.config().sync.interval;
     match current.and_then(|header| header.expires_at) {
         // Once the value is overdue, the pauses grow again.
@@ -89,7 +89,7 @@ pub(super) fn poll_interval(ops: &Ops, current: Option<&Header>) -> Duration {
 }
 
 /// Removes the keys that the caller may not read from an error.
-pub(super) fn redact_keys(mut error: QuorumError, caller: &Caller) -> QuorumError {
+pub(in crate::ops) fn redact_keys(mut error: QuorumError, caller: &Caller) -> QuorumError {
     if let QuorumError::Rejected(WriteError::RegisterFull(keys)) = &mut error {
         keys.retain(|key| caller.may_read(key));
     }
