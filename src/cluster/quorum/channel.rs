@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep};
 
 use super::messages::RpcMessage;
 use super::{Peer, QuorumShared};
+use crate::pacing::Backoff;
 use crate::peer::{Link, PeerError, Stream, StreamKind};
 use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::quorum::{
@@ -389,13 +390,13 @@ impl QuorumShared {
         node: NodeId,
         request: &VoterRequest,
     ) -> VoterReply {
-        let mut pause = ASK_AGAIN_MIN;
+        let mut backoff = Backoff::default();
         loop {
-            match self.ask(node, request.clone()).await {
-                VoterReply::Unable | VoterReply::Behind => sleep(pause).await,
-                reply => return reply,
+            let reply = self.ask(node, request.clone()).await;
+            if !matches!(reply, VoterReply::Unable | VoterReply::Behind) {
+                return reply;
             }
-            pause = ASK_AGAIN_MAX.min(2 * pause);
+            sleep(backoff.next(ASK_AGAIN_MIN, ASK_AGAIN_MAX)).await;
         }
     }
 }

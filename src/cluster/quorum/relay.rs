@@ -21,6 +21,7 @@ use super::forward::MARGIN_DIVISOR;
 use super::messages::{Rpc, RpcReply, WriteId};
 use super::route::Route;
 use super::{Peer, Quorum, QuorumError, QuorumShared, TIME_LEFT_DIVISOR};
+use crate::pacing::Backoff;
 use crate::peer::printable;
 use kvs_core::model::NodeId;
 use kvs_core::proto::quorum::{ConfigId, Register, RequestKind, VoterRequest};
@@ -134,7 +135,7 @@ impl QuorumShared {
         let has_effect = matches!(rpc, Rpc::Request(_, request) if request.task.has_effect());
         let their_deadline = deadline - self.timeout / MARGIN_DIVISOR;
         let mut declined = Vec::new();
-        let mut pause = ASK_AGAIN_MIN;
+        let mut backoff = Backoff::default();
         // A read that has gone to a second voter still takes the reply of the first.
         let (mut replies, mut awaited) = (FuturesUnordered::new(), BTreeSet::new());
         let send = async |voter: Arc<Peer>| {
@@ -152,8 +153,7 @@ impl QuorumShared {
             }
             let Some(voter) = voter else {
                 declined.clear();
-                sleep(pause).await;
-                pause = ASK_AGAIN_MAX.min(2 * pause);
+                sleep(backoff.next(ASK_AGAIN_MIN, ASK_AGAIN_MAX)).await;
                 continue;
             };
             if has_effect && !voter.channel.was_heard_within(HEARD_WITHIN, self.clock.instant()) {

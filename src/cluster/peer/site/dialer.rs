@@ -18,6 +18,7 @@ use super::identity::{signer, site_config, validity};
 use super::link::QuicSiteLink;
 use super::probe::Prober;
 use super::tunnel;
+use crate::pacing::Backoff;
 use crate::peer::accept::is_crypto;
 use crate::peer::tls::peer_chain;
 use crate::peer::{HubDialer, HubPeer, Link, PeerError, printable};
@@ -78,7 +79,7 @@ struct Route {
     prober: Option<Prober>,
     /// Why the last attempt failed, unless the prober has taken over since.
     failure: Option<PeerError>,
-    pause: Duration,
+    backoff: Backoff,
     retry_at: Instant,
 }
 
@@ -131,7 +132,7 @@ impl SiteDialer {
                     hub: hub.clone(),
                     prober,
                     failure: None,
-                    pause: Duration::ZERO,
+                    backoff: Backoff::default(),
                     retry_at: self.clock.instant(),
                 });
             }
@@ -197,13 +198,13 @@ impl SiteDialer {
             };
             match reached {
                 Ok(reached) => {
-                    route.pause = Duration::ZERO;
+                    route.backoff = Backoff::default();
                     return Some(reached);
                 }
                 Err(failure) => route.failure = Some(failure),
             }
-            route.pause = (2 * route.pause).clamp(HEAD_START, self.budget.failed_max);
-            route.retry_at = self.clock.instant() + route.pause;
+            let pause = route.backoff.next(HEAD_START, self.budget.failed_max);
+            route.retry_at = self.clock.instant() + pause;
             if matches!(route.failure, Some(PeerError::Rejected(_))) {
                 break;
             }
