@@ -267,7 +267,9 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
         return skip("an upgrade needs the previous release; run: tests/long.sh upgrade");
     };
     let builds @ [old, new] = &[old, binary()];
-    let cluster = Testbed::clustered().running(old.clone()).cluster(3).await;
+    // A voter that stops with a relayed write under way exits only once that write has timed out.
+    let testbed = Testbed::clustered().set("quorum.timeout", "20s");
+    let cluster = testbed.running(old.clone()).cluster(3).await;
     let mut nodes = cluster.nodes;
     nodes[0].init_quorum().await;
     nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
