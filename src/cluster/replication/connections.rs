@@ -68,8 +68,7 @@ impl PeerConnections {
     /// takes `&mut self` so that two sessions cannot both find that nobody else is moving.
     pub(super) fn take_turn(&mut self, connection: &PeerConnection, now: Instant) -> bool {
         connection.pacer().turn_wanted(now);
-        let keeps_turn = connection.pacer().keeps_turn(now);
-        if !keeps_turn && self.must_wait(connection.peer().id, now) {
+        if self.must_wait(connection.peer().id, now) {
             return false;
         }
         connection.pacer().turn_granted(now);

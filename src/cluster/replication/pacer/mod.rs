@@ -333,11 +333,6 @@ impl Pacer {
         self.has_backlog |= self.is_turn_long(now);
     }
 
-    /// Whether the session goes on regardless of others. A small one gets the time to finish.
-    pub(super) fn keeps_turn(&self, now: Instant) -> bool {
-        matches!(self.moving, Moving::Since(_)) && !self.is_turn_long(now)
-    }
-
     pub(super) fn is_turn_long(&self, now: Instant) -> bool {
         matches!(self.moving, Moving::Since(since) if now - since > SLOW)
     }
