@@ -302,7 +302,7 @@ impl Replica for Side {
         self.tree.root()
     }
     fn place(&self, key: &[u8]) -> TreePlace {
-        self.tree.place(key)
+        self.element.place(key)
     }
     fn height(&self) -> u8 {
         self.tree.height()

@@ -16,7 +16,6 @@ use std::ops::Bound;
 
 use super::element::LEVEL_MAX;
 pub use super::element::{Element, ElementKey, LEAF_RECORDS, ShortId, Sum, Total, TreePlace};
-use crate::model::record::RecordHash;
 
 /// A change to one key. At least one of `old` and `new` must be set.
 #[derive(Clone, Debug)]
@@ -52,18 +51,10 @@ pub struct MerkleTree<S = Sum> {
 /// Sums the records in `[from, to)`. If `to` is `None`, the range has no upper bound.
 pub type ReadLeaf<'a, S, E> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<S, E> + 'a;
 
-impl MerkleTree {
-    /// Creates an empty tree that tracks a plain [`Sum`].
-    #[must_use]
-    pub fn new(key: ElementKey) -> Self {
-        Self::empty(key)
-    }
-}
-
 impl<S: Total> MerkleTree<S> {
     /// Creates an empty tree.
     #[must_use]
-    pub fn empty(key: ElementKey) -> Self {
+    pub fn new(key: ElementKey) -> Self {
         Self { levels: Vec::new(), root: S::default(), key }
     }
 
@@ -361,18 +352,6 @@ impl<S: Total> MerkleTree<S> {
         })
     }
 
-    /// Computes a key's place in the tree. The key doesn't have to be stored.
-    #[must_use]
-    pub fn place(&self, key: &[u8]) -> TreePlace {
-        self.key.place(key)
-    }
-
-    /// Computes the element for a record.
-    #[must_use]
-    pub fn element(&self, key: &[u8], hash: &RecordHash) -> Element {
-        self.key.element(key, hash)
-    }
-
     /// Checks the invariants that don't require reading records. Runs in linear time.
     ///
     /// # Panics
@@ -442,11 +421,16 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::model::record::RecordHash;
 
     type Records = BTreeMap<Box<[u8]>, RecordHash>;
 
     fn element_key() -> ElementKey {
         ElementKey::with_level_bits(&[7; 32], 1)
+    }
+
+    fn empty_tree() -> MerkleTree {
+        MerkleTree::new(element_key())
     }
 
     fn naive(held: &Records, from: &[u8], to: Option<&[u8]>) -> Sum {
@@ -461,9 +445,9 @@ mod tests {
     }
 
     fn build(held: &Records) -> MerkleTree {
-        let mut tree = MerkleTree::new(element_key());
+        let mut tree = empty_tree();
         for (key, hash) in held {
-            let element = tree.element(key, hash);
+            let element = tree.key.element(key, hash);
             tree.append(key, &element);
         }
         tree
@@ -479,8 +463,8 @@ mod tests {
                 Some(value) => held.insert(key.clone(), [*value; 32]),
                 None => held.remove(&key),
             };
-            let old = old.map(|old| tree.element(&key, &old));
-            let new = value.map(|value| tree.element(&key, &[value; 32]));
+            let old = old.map(|old| tree.key.element(&key, &old));
+            let new = value.map(|value| tree.key.element(&key, &[value; 32]));
             deltas.entry(key.clone()).or_insert(Delta { key, old, new }).new = new;
         }
         let mut deltas: Vec<_> = deltas.into_values().collect();
@@ -501,13 +485,13 @@ mod tests {
         fn every_range_has_the_sum_of_its_records(
             groups in groups(), from in 0..60_u8, to in proptest::option::of(0..60_u8)
         ) {
-            let mut tree = MerkleTree::new(element_key());
+            let mut tree = empty_tree();
             let mut held = Records::new();
             for group in &groups {
                 write(&mut tree, &mut held, group);
                 tree.check_invariants();
             }
-            let mut again = MerkleTree::new(element_key());
+            let mut again = empty_tree();
             tree.leaves(&[]).for_each(|(start, sum)| again.append_block(start, sum));
             again.check_against(&tree);
             let from = [b'k', from];
@@ -532,7 +516,7 @@ mod tests {
 
         #[test]
         fn incremental_updates_match_a_full_scan(groups in groups()) {
-            let mut tree = MerkleTree::new(element_key());
+            let mut tree = empty_tree();
             let mut held = Records::new();
             for group in &groups {
                 write(&mut tree, &mut held, group);
@@ -544,7 +528,7 @@ mod tests {
 
         #[test]
         fn removing_all_records_empties_the_tree(groups in groups()) {
-            let mut tree = MerkleTree::new(element_key());
+            let mut tree = empty_tree();
             let mut held = Records::new();
             for group in &groups {
                 write(&mut tree, &mut held, group);
@@ -557,7 +541,7 @@ mod tests {
 
     /// A tree of 60 records with at least three levels.
     fn sixty() -> MerkleTree {
-        let mut tree = MerkleTree::new(element_key());
+        let mut tree = empty_tree();
         let mut held = Records::new();
         let group: Group = (0..60).map(|key| (key, Some(key))).collect();
         write(&mut tree, &mut held, &group);
@@ -569,7 +553,7 @@ mod tests {
     #[should_panic(expected = "not the sum of its parts")]
     fn a_wrong_inner_sum_is_noticed_though_the_root_is_right() {
         let mut tree = sixty();
-        let element = tree.element(b"k", &[0; 32]);
+        let element = tree.key.element(b"k", &[0; 32]);
         let mut large = tree.levels[1].values_mut().filter(|sum| sum.count > 1);
         large.next().unwrap().add(&element);
         large.next().unwrap().remove(&element);
@@ -621,7 +605,7 @@ mod tests {
     fn inserting_a_boundary_twice_panics() {
         let mut tree = sixty();
         let key = tree.levels[0].keys().nth(1).unwrap().clone();
-        let new = Some(tree.element(&key, &[9; 32]));
+        let new = Some(tree.key.element(&key, &[9; 32]));
         let _ = tree
             .apply::<Infallible>(&[Delta { key, old: None, new }], &mut |_, _| Ok(Sum::default()));
     }
@@ -629,7 +613,7 @@ mod tests {
     #[test]
     #[should_panic(expected = "element count out of range")]
     fn removing_a_record_from_an_empty_tree_panics() {
-        let mut tree = MerkleTree::new(element_key());
+        let mut tree = empty_tree();
         let old = Some(Element([1; 32]));
         let delta = Delta { key: (*b"k").into(), old, new: None };
         let _ = tree.apply::<Infallible>(&[delta], &mut |_, _| Ok(Sum::default()));

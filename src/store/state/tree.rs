@@ -84,7 +84,7 @@ impl Tree {
             leaves.extend(part.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
         }
         leaves.sort_by(|a, b| a.0.cmp(&b.0));
-        let mut merkle = MerkleTree::empty(key.clone());
+        let mut merkle = MerkleTree::new(key.clone());
         for (start, sums) in leaves {
             merkle.append_block(&start, &sums);
         }

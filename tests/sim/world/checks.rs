@@ -47,7 +47,7 @@ impl World {
 
     fn fingerprint(&self, held: &BTreeMap<Key, Header>) -> [u8; 32] {
         let key = ElementKey::new(&self.common.secret.borrow().merkle_key());
-        let mut tree = MerkleTree::new(key.clone());
+        let mut tree: MerkleTree = MerkleTree::new(key.clone());
         for (at, header) in held {
             tree.append(at.as_bytes(), &key.element(at.as_bytes(), &header.hash()));
         }

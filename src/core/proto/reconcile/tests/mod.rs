@@ -157,7 +157,7 @@ impl Replica for Map {
         self.tree.root()
     }
     fn place(&self, key: &[u8]) -> TreePlace {
-        self.tree.place(key)
+        self.key.place(key)
     }
     fn height(&self) -> u8 {
         self.tree.height()
