@@ -205,7 +205,7 @@ impl<S: Total> MerkleTree<S> {
         self.grow(level);
         let index = |key: &[u8]| written.partition_point(|delta| *delta.key < *key);
         for level in 1..=level {
-            let end = self.next_boundary(level, key).map_or(written.len(), index);
+            let end = self.boundaries_inside(level, key, None).next().map_or(written.len(), index);
             let (start, whole) = block_of(self.blocks_of_mut(level), key);
             let first = index(start);
             let start = start.to_vec();
@@ -237,9 +237,17 @@ impl<S: Total> MerkleTree<S> {
         self.levels.get(usize::from(level).checked_sub(1)?)
     }
 
-    fn next_boundary(&self, level: u8, key: &[u8]) -> Option<&[u8]> {
-        let above = (Bound::Excluded(key), Bound::Unbounded);
-        self.blocks_of(level)?.range::<[u8], _>(above).next().map(|(start, _)| &**start)
+    /// Iterates over the boundaries of `level` strictly inside the range, which may be inverted.
+    fn boundaries_inside<'a>(
+        &'a self,
+        level: u8,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> impl Iterator<Item = &'a [u8]> + use<'a, S> {
+        let blocks = self.blocks_of(level).filter(|_| to.is_none_or(|to| from < to));
+        let bounds = (Bound::Excluded(from), to.map_or(Bound::Unbounded, Bound::Excluded));
+        let inside = blocks.map(|blocks| blocks.range::<[u8], _>(bounds));
+        inside.unwrap_or_default().map(|(start, _)| &**start)
     }
 
     /// Returns the sum of all records.
@@ -326,12 +334,8 @@ impl<S: Total> MerkleTree<S> {
         {
             return Ok(blocks.iter().map(|(start, sum)| (start.clone(), *sum)).collect());
         }
-        let end = to.map_or(Bound::Unbounded, Bound::Excluded);
         let mut starts: Vec<&[u8]> = vec![from];
-        if let Some(blocks) = self.blocks_of(level) {
-            let inner = blocks.range::<[u8], _>((Bound::Excluded(from), end));
-            starts.extend(inner.map(|(start, _)| &**start));
-        }
+        starts.extend(self.boundaries_inside(level, from, to));
         let ends = starts.iter().skip(1).map(|start| Some(*start)).chain([to]);
         let mut subranges = Vec::with_capacity(starts.len());
         for (start, end) in starts.iter().zip(ends) {
@@ -343,13 +347,7 @@ impl<S: Total> MerkleTree<S> {
     /// Counts the boundaries of `level` strictly inside the range, stopping at `most`.
     #[must_use]
     pub fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
-        if to.is_some_and(|to| to <= from) {
-            return 0;
-        }
-        let end = to.map_or(Bound::Unbounded, Bound::Excluded);
-        self.blocks_of(level).map_or(0, |blocks| {
-            blocks.range::<[u8], _>((Bound::Excluded(from), end)).take(most).count()
-        })
+        self.boundaries_inside(level, from, to).take(most).count()
     }
 
     /// Checks the invariants that don't require reading records. Runs in linear time.
