@@ -73,21 +73,6 @@ impl Sum {
         self.recount(u64::checked_sub, 1);
     }
 
-    /// Adds all elements of `other`.
-    ///
-    /// # Panics
-    /// Panics if the count overflows, so never pass a sum received from a peer.
-    pub fn add_sum(&mut self, other: &Self) {
-        self.step(&other.words, u64::overflowing_add);
-        self.recount(u64::checked_add, other.count);
-    }
-
-    /// Subtracts `other`. Panics if it has more elements than this sum.
-    pub(super) fn remove_sum(&mut self, other: &Self) {
-        self.step(&other.words, u64::overflowing_sub);
-        self.recount(u64::checked_sub, other.count);
-    }
-
     /// Returns the low 128 bits, which can be combined with wrapping addition.
     #[must_use]
     pub fn low(&self) -> u128 {
@@ -152,12 +137,16 @@ impl Total for Sum {
         self.remove(item);
     }
 
+    /// Panics if the count overflows, so never pass a sum received from a peer.
     fn add_all(&mut self, other: &Self) {
-        self.add_sum(other);
+        self.step(&other.words, u64::overflowing_add);
+        self.recount(u64::checked_add, other.count);
     }
 
+    /// Panics if `other` has more elements than this sum.
     fn remove_all(&mut self, other: &Self) {
-        self.remove_sum(other);
+        self.step(&other.words, u64::overflowing_sub);
+        self.recount(u64::checked_sub, other.count);
     }
 
     fn count(&self) -> u64 {

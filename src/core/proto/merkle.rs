@@ -506,7 +506,7 @@ mod tests {
                 for (at, (start, sum)) in subranges.iter().enumerate() {
                     let end = subranges.get(at + 1).map(|(start, _)| &**start).or(to);
                     prop_assert_eq!(sum, &naive(&held, start, end));
-                    total.add_sum(sum);
+                    total.add_all(sum);
                 }
                 prop_assert_eq!(total, naive(&held, &from, to));
             }
@@ -564,7 +564,7 @@ mod tests {
         let mut tree = sixty();
         let start = tree.levels[1].keys().nth(1).unwrap().clone();
         let rest = tree.levels[0].remove(&start).unwrap();
-        block_of(&mut tree.levels[0], &start).1.add_sum(&rest);
+        block_of(&mut tree.levels[0], &start).1.add_all(&rest);
         tree.check_invariants();
     }
 
@@ -576,7 +576,7 @@ mod tests {
         let start = tree.levels[0].keys().find(|start| !higher.contains_key(*start));
         let start = start.unwrap().clone();
         let rest = tree.levels[0].remove(&start).unwrap();
-        block_of(&mut tree.levels[0], &start).1.add_sum(&rest);
+        block_of(&mut tree.levels[0], &start).1.add_all(&rest);
         tree.check_invariants();
         tree.check_against(&sixty());
     }

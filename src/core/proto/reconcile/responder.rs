@@ -14,7 +14,7 @@ use crate::model::Key;
 use crate::model::member::StoreSummary;
 use crate::proto::context::CausalContext;
 use crate::proto::list::LIST_ITEMS_MAX;
-use crate::proto::merkle::{BlockSum, ShortId, Sum};
+use crate::proto::merkle::{BlockSum, ShortId, Sum, Total as _};
 use crate::proto::sketch::{SYMBOLS_MAX, SetDifference, Sketch};
 use crate::proto::wire::{
     self, BlockSummary, CutRange, Range, RecordBatch, Request, Response, Wanted, WantedMode,
@@ -185,7 +185,7 @@ fn cut<R: Replica>(
     let child = |(at, subranges): (usize, &[BlockSum])| {
         let mut all = Sum::default();
         for (_, sum) in subranges {
-            all.add_sum(sum);
+            all.add_all(sum);
         }
         let short = match subranges.first() {
             Some((start, _)) if at > 0 => replica.place(start).short,

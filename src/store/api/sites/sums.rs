@@ -14,7 +14,7 @@ use crate::engine::StorageError;
 use crate::format::records::visit_headers;
 use crate::state::PublicSums;
 use kvs_core::model::site::KeyRange;
-use kvs_core::proto::merkle::Sum;
+use kvs_core::proto::merkle::{Sum, Total as _};
 use kvs_core::proto::reconcile::Replica;
 
 /// Up to this many records are read instead of divided further.
@@ -51,8 +51,8 @@ impl SharedRanges<'_> {
         if parts.len() > 1 {
             for (part, known) in parts {
                 let (own_part, public_part) = self.own_and_public_sums(&part, known)?;
-                own.add_sum(&own_part);
-                public.add_sum(&public_part);
+                own.add_all(&own_part);
+                public.add_all(&public_part);
             }
         } else {
             visit_headers(

@@ -17,7 +17,7 @@ use super::replica::{Fallible, ListedRecord, Replica, SessionError, SessionLimit
 use crate::model::member::StoreSummary;
 use crate::model::{Dot, Key, Record};
 use crate::proto::context::CausalContext;
-use crate::proto::merkle::{BlockSum, ShortId, Sum};
+use crate::proto::merkle::{BlockSum, ShortId, Sum, Total as _};
 use crate::proto::wire::{
     BlockSummary, CutRange, HeaderOnly, Range, RecordBatch, Request, Response, Wanted, WantedMode,
 };
@@ -493,7 +493,7 @@ fn align<R: Replica>(
             }
         }
         let mut sum = Sum::default();
-        mine.iter().take(end_mine).skip(at_mine).for_each(|(_, subrange)| sum.add_sum(subrange));
+        mine.iter().take(end_mine).skip(at_mine).for_each(|(_, subrange)| sum.add_all(subrange));
         // These values are untrusted, so the arithmetic must not overflow.
         let mut low = 0_u128;
         let mut count = 0_u64;
