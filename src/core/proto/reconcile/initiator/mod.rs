@@ -15,7 +15,7 @@ use bytes::Bytes;
 use self::task::{SessionTask, resume_task};
 use super::replica::{Fallible, ListedRecord, Replica, SessionError, SessionLimits, Step};
 use crate::model::member::StoreSummary;
-use crate::model::{Dot, Key, Record};
+use crate::model::{Dot, Header, Key, Record};
 use crate::proto::context::CausalContext;
 use crate::proto::merkle::{BlockSum, ShortId, Sum, Total as _};
 use crate::proto::wire::{
@@ -368,12 +368,10 @@ impl Initiator {
 
     /// Validates records and queues them for merging.
     fn queue_records<R: Replica>(&mut self, replica: &R, batch: RecordBatch) -> Fallible<(), R> {
-        let RecordBatch { records, headers, .. } = batch;
-        let present = headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
-        self.tally.records_received += (records.len() + present.clone().count()) as u64;
         let mut keys = Vec::new();
         let mut theirs = BTreeSet::new();
-        for (key, header) in records.iter().map(|r| (&r.key, &r.header)).chain(present) {
+        for (key, header) in headers_of(&batch) {
+            self.tally.records_received += 1;
             if self.doubted.remove(&header.dot) {
                 self.twins.insert(header.dot);
                 keys.push(key.clone());
@@ -383,8 +381,8 @@ impl Initiator {
         if !keys.is_empty() {
             self.tasks.push(SessionTask::Send { keys, theirs });
         }
-        self.headers.extend(headers);
-        for record in records {
+        self.headers.extend(batch.headers);
+        for record in batch.records {
             self.to_apply.push(record.checked()?);
         }
         Ok(())
@@ -440,12 +438,16 @@ impl Initiator {
     }
 }
 
-/// Computes the short ids of the records and headers in a response.
-fn ids_of<R: Replica>(replica: &R, batch: &RecordBatch) -> BTreeSet<ShortId> {
+/// Iterates over the records in a response, whether or not they came with their values.
+fn headers_of(batch: &RecordBatch) -> impl Iterator<Item = (&Key, &Header)> {
     let without_values =
         batch.headers.iter().filter_map(|(key, header)| Some((key, header.as_ref()?)));
-    let whole = batch.records.iter().map(|record| (&record.key, &record.header));
-    whole.chain(without_values).map(|(key, header)| replica.id(key, header)).collect()
+    batch.records.iter().map(|record| (&record.key, &record.header)).chain(without_values)
+}
+
+/// Computes the short ids of the records and headers in a response.
+fn ids_of<R: Replica>(replica: &R, batch: &RecordBatch) -> BTreeSet<ShortId> {
+    headers_of(batch).map(|(key, header)| replica.id(key, header)).collect()
 }
 
 fn all_keys() -> Range {

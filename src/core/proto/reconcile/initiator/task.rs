@@ -84,22 +84,40 @@ pub(super) fn resume_task(wanted: &Wanted, mine: &[Key], from: Bytes) -> Session
     SessionTask::Want { wanted: Wanted { range, ids, mode: WantedMode::AllBut }, mine }
 }
 
+/// The first records of a range, and the key at which the rest begins.
+type FirstRecords = (Vec<(Key, ShortId)>, Option<Bytes>);
+
+/// Lists up to `most` local records in a range, without those whose ids are in `skipped`.
+fn list_first<R: Replica>(
+    replica: &R,
+    range: &Range,
+    most: usize,
+    skipped: &BTreeSet<ShortId>,
+) -> Fallible<FirstRecords, R> {
+    let mut first = Vec::new();
+    let mut rest = None;
+    let walk = &mut |listed: ListedRecord<'_>| {
+        if skipped.contains(&listed.id) {
+            return ControlFlow::Continue(());
+        }
+        if first.len() >= most {
+            rest = Some(Bytes::copy_from_slice(listed.key));
+            return ControlFlow::Break(());
+        }
+        first.push(Key::from_bytes(listed.key).map(|key| (key, listed.id)));
+        ControlFlow::Continue(())
+    };
+    replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
+    Ok((first.into_iter().collect::<Result<_, _>>()?, rest))
+}
+
 impl Initiator {
     /// Lists the local records in a range and queues requests for all others. Anything beyond
     /// [`LISTS_MAX`] lists is deferred, because the range may span the whole store.
     pub(super) fn want_others<R: Replica>(&mut self, replica: &R, range: Range) -> Fallible<(), R> {
         let Self { tasks, limits, .. } = self;
-        let mut mine: Vec<(Bytes, ShortId)> = Vec::new();
-        let mut rest = None;
-        let walk = &mut |listed: ListedRecord<'_>| {
-            if mine.len() == limits.ids_max.saturating_mul(LISTS_MAX) {
-                rest = Some(Bytes::copy_from_slice(listed.key));
-                return ControlFlow::Break(());
-            }
-            mine.push((Bytes::copy_from_slice(listed.key), listed.id));
-            ControlFlow::Continue(())
-        };
-        replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
+        let most = limits.ids_max.saturating_mul(LISTS_MAX);
+        let (mine, rest) = list_first(replica, &range, most, &BTreeSet::new())?;
         let mut chunks: Vec<_> = mine.chunks(limits.ids_max).collect();
         if chunks.is_empty() {
             chunks.push(&[]);
@@ -110,12 +128,10 @@ impl Initiator {
                 .push(SessionTask::WantOthers(Range { from: from.clone(), to: end.replace(from) }));
         }
         for (at, chunk) in chunks.iter().enumerate().rev() {
-            let start = chunk.first().map(|(key, _)| key.clone());
+            let start = chunk.first().map(|(key, _)| Bytes::copy_from_slice(key.as_bytes()));
             let from = if at == 0 { range.from.clone() } else { start.unwrap_or_default() };
             let range = Range { from: from.clone(), to: end.replace(from) };
-            let ids = chunk.iter().map(|(_, id)| *id).collect();
-            let mine =
-                chunk.iter().map(|(key, _)| Key::from_bytes(key)).collect::<Result<_, _>>()?;
+            let (mine, ids) = chunk.iter().cloned().unzip();
             let wanted = Wanted { range, ids, mode: WantedMode::AllBut };
             tasks.push(SessionTask::Want { wanted, mine });
         }
@@ -155,9 +171,7 @@ impl Initiator {
                     return Ok(Some(Request::Offer(headers)));
                 }
                 SessionTask::SendAllBut(range, ids) => self.list_to_send(replica, range, ids)?,
-                SessionTask::WantOthers(range) => {
-                    self.want_others(replica, range)?;
-                }
+                SessionTask::WantOthers(range) => self.want_others(replica, range)?,
             }
         }
         Ok(None)
@@ -190,13 +204,10 @@ impl Initiator {
         self.tasks.push(first);
         let mut ranges = Vec::new();
         while ranges.len() < self.limits.ranges_max
-            && let Some(task @ SessionTask::Cut(..)) =
-                self.tasks.pop_if(|t| matches!(t, SessionTask::Cut(..)))
+            && let Some(SessionTask::Cut(range, level)) = self.tasks.last()
         {
-            if let SessionTask::Cut(range, level) = &task {
-                ranges.push((range.clone(), *level));
-            }
-            self.asked.push(task);
+            ranges.push((range.clone(), *level));
+            self.asked.extend(self.tasks.pop());
         }
         Request::Cut(ranges)
     }
@@ -208,13 +219,11 @@ impl Initiator {
         let mut ids = 0;
         while all.len() < self.limits.ranges_max
             && ids < self.limits.ids_max
-            && let Some(task) = self.tasks.pop_if(|task| matches!(task, SessionTask::Want { .. }))
+            && let Some(SessionTask::Want { wanted, .. }) = self.tasks.last()
         {
-            if let SessionTask::Want { wanted, .. } = &task {
-                ids += wanted.ids.len();
-                all.push(wanted.clone());
-            }
-            self.asked.push(task);
+            ids += wanted.ids.len();
+            all.push(wanted.clone());
+            self.asked.extend(self.tasks.pop());
         }
         Request::Want(all)
     }
@@ -298,25 +307,11 @@ impl Initiator {
         range: Range,
         ids: BTreeSet<ShortId>,
     ) -> Fallible<(), R> {
-        let mut keys = Vec::new();
-        let mut rest = None;
-        let most = self.limits.ids_max;
-        let walk = &mut |listed: ListedRecord<'_>| {
-            if ids.contains(&listed.id) {
-                return ControlFlow::Continue(());
-            }
-            if keys.len() >= most {
-                rest = Some(Bytes::copy_from_slice(listed.key));
-                return ControlFlow::Break(());
-            }
-            keys.push(Key::from_bytes(listed.key));
-            ControlFlow::Continue(())
-        };
-        replica.list(&range.from, range.to.as_deref(), walk).map_err(SessionError::Store)?;
+        let (first, rest) = list_first(replica, &range, self.limits.ids_max, &ids)?;
         if let Some(from) = rest {
             self.tasks.push(SessionTask::SendAllBut(Range { from, to: range.to }, ids));
         }
-        let keys = keys.into_iter().collect::<Result<_, _>>()?;
+        let keys = first.into_iter().map(|(key, _)| key).collect();
         self.tasks.push(SessionTask::Send { keys, theirs: BTreeSet::new() });
         Ok(())
     }
