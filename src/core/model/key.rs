@@ -152,12 +152,6 @@ impl TryFrom<String> for Key {
     }
 }
 
-impl From<Key> for String {
-    fn from(key: Key) -> Self {
-        key.as_str().to_owned()
-    }
-}
-
 /// Zero or more whole segments. `app` covers `app/x`, but neither `app` nor `apple/x`; the empty
 /// prefix covers every key.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -359,7 +353,7 @@ mod tests {
         let directory = |p: &str, k: &str| {
             let prefix = Prefix::parse(p).unwrap();
             let key = Key::parse(k).unwrap();
-            prefix.directory(&key).map(String::from)
+            prefix.directory(&key).map(|key| key.to_string())
         };
         assert_eq!(directory("", "app"), None);
         assert_eq!(directory("", "app/x/y").as_deref(), Some("app"));

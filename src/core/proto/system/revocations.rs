@@ -16,7 +16,7 @@ const TOKEN_ID_BYTES_MAX: usize = 128;
 
 /// A token's `jti` claim.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[serde(try_from = "String")]
 pub struct TokenId(String);
 
 impl TokenId {
@@ -39,12 +39,6 @@ impl TryFrom<String> for TokenId {
                 "a token id (jti) must be 1 to {TOKEN_ID_BYTES_MAX} bytes of printable text"
             ))
         }
-    }
-}
-
-impl From<TokenId> for String {
-    fn from(id: TokenId) -> Self {
-        id.0
     }
 }
 
