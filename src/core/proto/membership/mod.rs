@@ -63,7 +63,6 @@ const LEARN_PERIODS: u64 = 6;
 /// more and drop the value.
 pub struct Membership {
     foca: Foca<MemberIdentity, Codec, StdRng, NoCustomBroadcast>,
-    config: foca::Config,
     effects: Effects,
     outputs: VecDeque<(SocketAddr, Vec<u8>)>,
     probe_period: Duration,
@@ -112,7 +111,6 @@ impl Membership {
     ) -> Result<Self, MembershipError> {
         let identity = MemberIdentity { member: me.clone(), generation, stage: Stage::Serving };
         identity.check()?;
-        let config = foca_config(probe_period);
         let mut effects = Effects::default();
         let is_valid = |member: &Member| wire::check_member(member).is_ok();
         let others = known.iter().filter(|m| m.id != identity.member.id && is_valid(m));
@@ -121,8 +119,7 @@ impl Membership {
         }
         Ok(Self {
             discovery: Discovery::new(probe_period, StdRng::from_rng(&mut rng)),
-            foca: Foca::new(identity, config.clone(), rng, Codec),
-            config,
+            foca: Foca::new(identity, foca_config(probe_period), rng, Codec),
             effects,
             outputs: VecDeque::new(),
             probe_period,
@@ -410,7 +407,7 @@ impl Membership {
             return;
         }
         self.effects.now = now;
-        let mut config = self.config.clone();
+        let mut config = foca_config(self.probe_period);
         config.num_indirect_probes = NonZeroUsize::MAX;
         config.max_transmissions = NonZeroU8::MAX;
         // These calls cannot fail, because foca allows both settings to change and the identity is
