@@ -296,7 +296,7 @@ impl SiteScope {
     /// Fails if there are more than [`PREFIXES_MAX`] prefixes, or one is reserved.
     pub fn new(mut read: Vec<Prefix>, mut write: Vec<Prefix>) -> Result<Self, Invalid> {
         for list in [&mut read, &mut write] {
-            list.sort_by(|a, b| a.as_str().cmp(b.as_str()));
+            list.sort();
             list.dedup();
         }
         let scope = Self { read, write };
@@ -354,7 +354,7 @@ impl SiteScope {
                 parts.extend(own.filter(|own| covers(prefix.as_str(), own.as_str())).cloned());
             }
         }
-        parts.sort_by(|a, b| a.as_str().cmp(b.as_str()));
+        parts.sort();
         parts.dedup();
         parts
     }

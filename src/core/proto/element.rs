@@ -25,9 +25,7 @@ impl Element {
     /// Returns the first eight bytes.
     #[must_use]
     pub fn short(&self) -> ShortId {
-        let mut short = [0; 8];
-        short.iter_mut().zip(self.0).for_each(|(to, from)| *to = from);
-        short
+        self.0.first_chunk().copied().unwrap_or_default()
     }
 }
 
@@ -156,8 +154,8 @@ impl Total for Sum {
 
 fn words(bytes: &[u8; 32]) -> [u64; 4] {
     let mut words = [0; 4];
-    for (word, chunk) in words.iter_mut().zip(bytes.chunks_exact(8)) {
-        *word = chunk.iter().rev().fold(0, |word, byte| (word << 8) | u64::from(*byte));
+    for (word, chunk) in words.iter_mut().zip(bytes.as_chunks::<8>().0) {
+        *word = u64::from_le_bytes(*chunk);
     }
     words
 }

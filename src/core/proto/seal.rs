@@ -75,9 +75,8 @@ impl Seal {
     /// Creates a cipher for `key` in the given cluster.
     #[must_use]
     pub fn new(key: &[u8; 32], cluster_id: Uuid) -> Self {
-        let mut key_id = [0; KEY_ID_BYTES];
         let derived = blake3::derive_key(KEY_ID_CONTEXT, key);
-        key_id.iter_mut().zip(derived).for_each(|(to, from)| *to = from);
+        let key_id = derived.first_chunk().copied().unwrap_or_default();
         let mut associated = [FORMAT; 17];
         let (_, rest) = associated.split_at_mut(1);
         rest.copy_from_slice(cluster_id.as_bytes());

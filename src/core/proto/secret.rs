@@ -97,9 +97,8 @@ impl Secret {
     /// Derives the public cluster id, a version 8 UUID (RFC 9562, section 5.8).
     #[must_use]
     pub fn cluster_id(&self) -> Uuid {
-        let mut bytes = [0; 16];
         let derived = blake3::derive_key(CLUSTER_ID_CONTEXT, &self.secret);
-        bytes.iter_mut().zip(derived).for_each(|(to, from)| *to = from);
+        let bytes = derived.first_chunk().copied().unwrap_or_default();
         uuid::Builder::from_custom_bytes(bytes).into_uuid()
     }
 

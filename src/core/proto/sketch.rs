@@ -104,8 +104,7 @@ impl Sketch {
         }
         let estimated = estimate_difference(&self.0);
         let mut difference = SetDifference::default();
-        let mut places = Vec::new();
-        places.extend(0..self.0.len());
+        let mut places: Vec<_> = (0..self.0.len()).collect();
         // Each decoded element permanently empties a symbol, which bounds the loop.
         let mut left = self.0.len();
         while let Some(place) = places.pop() {

@@ -32,10 +32,7 @@ type KeyName = [u8; 16];
 
 impl GossipKey {
     fn name(&self) -> KeyName {
-        let mut name = KeyName::default();
-        let derived = blake3::derive_key(KEY_NAME_CONTEXT, &self.0);
-        name.iter_mut().zip(derived).for_each(|(to, from)| *to = from);
-        name
+        blake3::derive_key(KEY_NAME_CONTEXT, &self.0).first_chunk().copied().unwrap_or_default()
     }
 }
 
