@@ -1,7 +1,7 @@
 //! The store's error types.
 
+use std::io;
 use std::path::PathBuf;
-use std::{fmt, io};
 
 use uuid::Uuid;
 
@@ -151,48 +151,33 @@ pub(crate) fn charge(header: &Header, bytes_left: &mut usize) -> Result<(), Writ
 }
 
 /// Why storage is not accepting writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageFault {
     /// The data directory is missing or has been replaced. Reads may fail too.
+    #[error("the data directory is gone or has been replaced; put it back or restart the node")]
     Gone,
     /// The disk is full.
+    #[error("the disk is full; this node only serves reads until space is freed")]
     Full,
     /// Free space is below the configured reserve. Deletes are still accepted.
+    // Anybody can read this text, and the free space would reveal the size of each write.
+    #[error(
+        "the free disk space is less than storage.free_bytes_min ({free_bytes_min}); until space \
+         is freed, this node only serves reads and deletes, and other merges are paused"
+    )]
     Low {
         /// The configured reserve, in bytes.
         free_bytes_min: u64,
     },
     /// Storage failed and is being reopened.
+    #[error("storage failed; writes are rejected until it has been reopened")]
     Failed,
     /// Storage is damaged. It is being repaired, or cannot be.
+    #[error(
+        "the data files are damaged; if this node does not repair itself, its log says why and how \
+         to run `kvs repair`"
+    )]
     Damaged,
-}
-
-impl fmt::Display for StorageFault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Gone => f.write_str(
-                "the data directory is gone or has been replaced; put it back or restart the node",
-            ),
-            Self::Full => {
-                f.write_str("the disk is full; this node only serves reads until space is freed")
-            }
-            // Anybody can read this text, and the free space would reveal the size of each write.
-            Self::Low { free_bytes_min } => write!(
-                f,
-                "the free disk space is less than storage.free_bytes_min ({free_bytes_min}); until \
-                 space is freed, this node only serves reads and deletes, and other merges are \
-                 paused"
-            ),
-            Self::Failed => {
-                f.write_str("storage failed; writes are rejected until it has been reopened")
-            }
-            Self::Damaged => f.write_str(
-                "the data files are damaged; if this node does not repair itself, its log says why \
-                 and how to run `kvs repair`",
-            ),
-        }
-    }
 }
 
 /// What is wrong with a node.
