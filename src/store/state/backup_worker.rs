@@ -4,13 +4,13 @@
 //! store and that nobody has to wait for, not even at exit.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::sync::{MutexGuard, oneshot};
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::types::BackupError;
 use kvs_runtime::clock::Clock;
@@ -35,23 +35,15 @@ pub(crate) struct BackupPermit<'a> {
 struct Job {
     clock: Clock,
     stepped_at: Mutex<Instant>,
-    is_abandoned: AtomicBool,
+    /// Makes the job's next step fail once nobody waits for it.
+    abandoned: CancellationToken,
 }
 
 impl Job {
     fn step(&self) -> io::Result<()> {
         *self.stepped_at.lock() = self.clock.instant();
-        let is_abandoned = self.is_abandoned.load(Ordering::Relaxed);
+        let is_abandoned = self.abandoned.is_cancelled();
         if is_abandoned { Err(io::Error::other("the backup was abandoned")) } else { Ok(()) }
-    }
-}
-
-/// Makes a job's next step fail once nobody waits for it.
-struct AbandonOnDrop(Arc<Job>);
-
-impl Drop for AbandonOnDrop {
-    fn drop(&mut self) {
-        self.0.is_abandoned.store(true, Ordering::Relaxed);
     }
 }
 
@@ -82,9 +74,10 @@ impl BackupPermit<'_> {
         work: impl FnOnce(&dyn Fn() -> io::Result<()>) -> Result<T, BackupError> + Send + 'static,
     ) -> Result<T, BackupError> {
         let stepped_at = clock.instant().into();
-        let job = Arc::new(Job { clock: clock.clone(), stepped_at, is_abandoned: false.into() });
+        let abandoned = CancellationToken::new();
+        let _awaited = abandoned.clone().drop_guard();
+        let job = Arc::new(Job { clock: clock.clone(), stepped_at, abandoned });
         *self.worker.running.lock() = Arc::downgrade(&job);
-        let _awaited = AbandonOnDrop(job.clone());
         let (finish, mut finished) = oneshot::channel();
         std::thread::Builder::new().name("kvs-backup".to_owned()).spawn(move || {
             let done = work(&|| job.step());
