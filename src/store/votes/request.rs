@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::types::{Change, Entry, Lifetime, Operation, Txn, TxnDone, Write, WriteError};
+use crate::types::{Change, Entry, Lifetime, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::patch::PatchError;
 use kvs_core::model::{Header, Key, NodeId, Receipt, Record, TextPrefix, Timestamp, Version};
 use kvs_core::proto::quorum::{ConfigId, VoterConfig};
@@ -130,11 +130,11 @@ pub enum StrongRefusal {
 }
 
 impl Task {
-    /// The changes that it may make, with their keys.
-    pub(crate) fn changes(&self) -> Vec<(&Key, &Change)> {
+    /// The changes that it may make.
+    pub(crate) fn changes(&self) -> Vec<&Change> {
         match self {
-            Self::Write(write) => vec![(&write.key, &write.change)],
-            Self::Txn(txn) => writes(&txn.success).chain(writes(&txn.failure)).collect(),
+            Self::Write(write) => vec![&write.change],
+            Self::Txn(txn) => txn.changes().collect(),
             Self::Read(_) | Self::Settle | Self::Correct(..) | Self::Elect(..) => Vec::new(),
         }
     }
@@ -182,13 +182,6 @@ impl Task {
     }
 }
 
-fn writes(operations: &[Operation]) -> impl Iterator<Item = (&Key, &Change)> {
-    operations.iter().filter_map(|operation| match operation {
-        Operation::Write(key, change) => Some((key, change)),
-        Operation::Get(_) => None,
-    })
-}
-
 impl StrongBatch {
     /// Whether the register still knows if it has applied this batch. It forgets a voter two epochs
     /// after its last one.
@@ -212,7 +205,7 @@ impl StrongBatch {
     }
 
     pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {
-        self.requests.iter().flat_map(|request| request.task.changes()).map(|(_, change)| change)
+        self.requests.iter().flat_map(|request| request.task.changes())
     }
 }
 

@@ -175,8 +175,7 @@ impl Votes<'_> {
     /// # Errors
     /// Fails if it is leaving, read-only or short of disk space.
     pub fn admit(self, task: &Task) -> Result<(), WriteError> {
-        let changes = task.changes().into_iter().map(|(_, change)| change);
-        self.store.shared.admit(self.store.shared.cached_meta().mode, changes)
+        self.store.shared.admit(self.store.shared.cached_meta().mode, task.changes())
     }
 
     /// Fails if this node could not publish the changes of `task`.
@@ -184,8 +183,7 @@ impl Votes<'_> {
     /// # Errors
     /// Fails if it is short of disk space, unless they are all deletes.
     pub fn check_room(self, task: &Task) -> Result<(), WriteError> {
-        let only_deletes =
-            task.changes().iter().all(|(_, change)| matches!(change, Change::Delete));
+        let only_deletes = task.changes().iter().all(|change| matches!(change, Change::Delete));
         if only_deletes { Ok(()) } else { self.store.shared.require_space() }
     }
 
