@@ -21,7 +21,7 @@ use crate::format::votes::{read_row, read_rows, still_has, visit_rows};
 use crate::format::{Rows, checked_key};
 use crate::types::Entry;
 use kvs_core::model::{Content, Key, NodeId, Prefix, Record, Timestamp, Version};
-use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, VoterConfig};
+use kvs_core::proto::quorum::{Ballot, Head, Proposal, Register, Vote, VoterConfig};
 use kvs_core::proto::wire::{self, record_bytes};
 
 const VALUE: &str = "k";
@@ -126,15 +126,10 @@ pub fn visit_votes(
 }
 
 impl<'a> RegisterState<'a> {
-    /// The state that this node has accepted with `ballot`. What is read from it only counts if it
+    /// The state that this node has accepted in its `vote`. What is read from it only counts if it
     /// [is still there](Self::is_intact) afterwards.
-    pub(crate) fn own(
-        engine: &'a dyn Engine,
-        register: Register,
-        ballot: Option<Ballot>,
-        head: Head,
-    ) -> Self {
-        Self { engine, register, base: ballot, head, changed: BTreeMap::new() }
+    pub(crate) fn own(engine: &'a dyn Engine, register: Register, vote: Vote) -> Self {
+        Self { engine, register, base: vote.accepted, head: vote.head, changed: BTreeMap::new() }
     }
 
     pub(crate) fn whole(engine: &'a dyn Engine, register: Register, state: Proposal) -> Self {

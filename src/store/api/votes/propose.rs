@@ -79,15 +79,11 @@ impl Votes<'_> {
 
     fn attempt(self, what: StrongAttempt, vote: Vote) -> Result<Option<Decision>, StorageError> {
         let StrongAttempt { config, register, ballot, base, batches, time } = what;
+        let engine = &*self.store.shared.engine;
         let (base_ballot, state) = match base {
             Base::Own(base) if base != vote.accepted => return Ok(None),
-            Base::Own(base) => {
-                (base, RegisterState::own(&*self.store.shared.engine, register, base, vote.head))
-            }
-            Base::Sent(sent) => (
-                Some(sent.ballot),
-                RegisterState::whole(&*self.store.shared.engine, register, *sent),
-            ),
+            Base::Own(base) => (base, RegisterState::own(engine, register, vote)),
+            Base::Sent(sent) => (Some(sent.ballot), RegisterState::whole(engine, register, *sent)),
         };
         let mut attempt = RegisterAttempt::new(&self.store.shared, &config, register, state, time)?;
         let mut decide = || {
@@ -123,8 +119,7 @@ impl Votes<'_> {
     ) -> Result<Option<Vec<(Key, Record)>>, StorageError> {
         let selection = selection.clone();
         let read = move |store: &Store| {
-            let state =
-                RegisterState::own(&*store.shared.engine, register, vote.accepted, vote.head);
+            let state = RegisterState::own(&*store.shared.engine, register, vote);
             let values = state.select(&selection);
             if state.is_intact()? { values.map(Some) } else { Ok(None) }
         };
@@ -143,8 +138,7 @@ impl Votes<'_> {
         let config = self.view().config;
         let (vote, _) = self.vote(&config, Register::CONFIG);
         let next = self.store.read(move |store| {
-            RegisterState::own(&*store.shared.engine, Register::CONFIG, vote.accepted, vote.head)
-                .next_config()
+            RegisterState::own(&*store.shared.engine, Register::CONFIG, vote).next_config()
         });
         Ok(next.await?.is_some_and(|next| next.epoch > config.epoch))
     }
