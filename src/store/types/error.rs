@@ -104,6 +104,11 @@ pub enum WriteError {
 }
 
 impl WriteError {
+    /// Attributes this error to one operation of a transaction.
+    pub(crate) fn in_operation(self, operation: usize, key: Key) -> Self {
+        Self::InOperation { operation, key, why: Box::new(self) }
+    }
+
     /// Returns the current value in a rejection, if it is small enough to include its bytes.
     pub(crate) fn current_to_fill(&mut self) -> Option<&mut Entry> {
         let (Self::PreconditionFailed { current } | Self::TestFailed { current, .. }) = self else {

@@ -429,14 +429,8 @@ impl<'a> RegisterAttempt<'a> {
                 conditions: Vec::new(),
                 uuid: None,
             };
-            let record =
-                self.draft(old.as_ref(), write, &stamp, &mut work_bytes).map_err(|why| {
-                    WriteError::InOperation {
-                        operation: index,
-                        key: key.clone(),
-                        why: Box::new(why),
-                    }
-                })?;
+            let record = self.draft(old.as_ref(), write, &stamp, &mut work_bytes);
+            let record = record.map_err(|why| why.in_operation(index, key.clone()))?;
             results.push(match change {
                 Change::Put { .. } | Change::Touch(_) => {
                     OperationResult::Put(stamp.uuid, record.header.version.timestamp)

@@ -267,9 +267,7 @@ impl Verdict {
             StrongRefusal::NotAdmitted => WriteError::ReadOnly,
         };
         Err(match operation {
-            Some((operation, key)) => {
-                WriteError::InOperation { operation, key, why: Box::new(why) }
-            }
+            Some((operation, key)) => why.in_operation(operation, key),
             None => why,
         })
     }

@@ -102,22 +102,15 @@ pub(super) fn txn(
                 continue;
             }
             Err(why @ (WriteError::PatchNeedsWork | WriteError::Failed(_))) => return Err(why),
-            Err(why) => {
-                return Err(WriteError::InOperation {
-                    operation: index,
-                    key: key.clone(),
-                    why: Box::new(why),
-                });
-            }
+            Err(why) => return Err(why.in_operation(index, key.clone())),
         };
         results.push(match change {
             Change::Put { .. } | Change::Touch(_) => {
                 OperationResult::Put(stamp.uuid, draft.header.version.timestamp)
             }
             Change::Patch(_) => {
+                charge(&draft.header, &mut bytes_left)?;
                 let body = patched_value(change, &draft);
-                let size = body.as_ref().map_or(0, Bytes::len);
-                bytes_left = bytes_left.checked_sub(size).ok_or(WriteError::ContentTooLarge)?;
                 OperationResult::Patched(Box::new(Entry { header: draft.header.clone(), body }))
             }
             Change::Delete => OperationResult::Deleted(true),
