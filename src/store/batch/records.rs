@@ -182,6 +182,14 @@ impl WriteBatch<'_> {
         self.set_record(key, None);
     }
 
+    /// Like [`Self::remove`], but tells watchers if the value was still live.
+    pub(crate) fn remove_observed(&mut self, key: &Key, current: &Stored) {
+        if current.is_live(self.now) {
+            self.announce(key, &current.header, Cause::ObservedRemove);
+        }
+        self.remove(key, current);
+    }
+
     /// Marks a record that is about to be replaced, so that the history shows it as superseded.
     pub(super) fn mark_superseded(&mut self, key: &Key, current: &Stored) {
         let flags = LocalFlags { superseded: true, ..current.flags };

@@ -148,10 +148,7 @@ pub(crate) fn drop_record(
     if let Some(causal) = causal {
         batch.report_lost(key, current, None, causal);
     }
-    if current.header.is_live(batch.now) {
-        batch.announce(key, &current.header, Cause::ObservedRemove);
-    }
-    batch.remove(key, current);
+    batch.remove_observed(key, current);
     // If the site claimed it, a hub that is behind would take the key for deleted.
     if batch.has_seen(current.header.dot) {
         batch.pending.forgotten.insert(current.header.dot);

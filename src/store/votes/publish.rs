@@ -7,7 +7,6 @@ use super::attempt::NewRecords;
 use super::state::RegisterState;
 use crate::batch::WriteBatch;
 use crate::engine::StorageError;
-use crate::format::Cause;
 use crate::state::strong_keys::is_orphan;
 use crate::types::{Causal, WriteError};
 use crate::write::merge::{MergeSource, merge};
@@ -73,10 +72,7 @@ pub(crate) fn publish(
             && head.last.is_some_and(|last| old.header.dot.actor == last.actor)
             && old.header.version.timestamp <= head.latest
         {
-            if old.is_live(batch.now) {
-                batch.announce(&key, &old.header, Cause::ObservedRemove);
-            }
-            batch.remove(&key, &old);
+            batch.remove_observed(&key, &old);
         }
     }
     batch.pending.seen.unite(&unseen);

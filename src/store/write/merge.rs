@@ -179,8 +179,7 @@ fn merge_key(
     }
     if key.is_strong() {
         // Its tombstone may have left the register at once, and the register has the truth.
-        batch.announce(key, &current.header, Cause::ObservedRemove);
-        batch.remove(key, &current);
+        batch.remove_observed(key, &current);
         return Ok(MergeOutcome::Removed);
     }
     if is_low {
@@ -189,8 +188,7 @@ fn merge_key(
     }
     let causal = if batch.is_local(&current.header) { Causal::Unknown } else { Causal::LetGo };
     batch.report_lost(key, &current, None, causal);
-    batch.announce(key, &current.header, Cause::ObservedRemove);
-    batch.remove(key, &current);
+    batch.remove_observed(key, &current);
     batch.pending.discarded += 1;
     Ok(MergeOutcome::Removed)
 }
