@@ -85,24 +85,18 @@ impl CommitMarker {
     /// Fails unless the records, which add up to `sum`, are the ones that the last commit left. If
     /// they were summed with another key or without one, only their number is compared.
     pub(crate) fn check(&self, key: Option<&ElementKey>, sum: Sum) -> Result<(), StorageError> {
-        self.check_count(sum.count)?;
-        let is_same_key =
-            key.map(key_id) == self.merkle_key().map(|it| key_id(&ElementKey::new(&it)));
-        if is_same_key && self.records.is_some_and(|left| sum != left.sum) {
+        let Some(left) = self.records else { return Ok(()) };
+        if sum.count != left.sum.count {
+            let (found, left) = (sum.count, left.sum.count);
+            let text = format!("there are {found} records, but the last commit left {left}");
+            return Err(StorageError::Corrupt(text));
+        }
+        let is_same_key = key.map(key_id) == Some(key_id(&ElementKey::new(&left.key)));
+        if is_same_key && sum != left.sum {
             let text = "some records are not the ones that the last commit left";
             return Err(StorageError::Corrupt(text.to_owned()));
         }
         Ok(())
-    }
-
-    /// Fails unless the last commit left `found` records.
-    fn check_count(&self, found: u64) -> Result<(), StorageError> {
-        match self.records.map(|left| left.sum.count) {
-            Some(left) if left != found => Err(StorageError::Corrupt(format!(
-                "there are {found} records, but the last commit left {left}"
-            ))),
-            _ => Ok(()),
-        }
     }
 
     /// Calls [`Self::check`], and returns the marker that later commits build on.
