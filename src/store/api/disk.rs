@@ -68,11 +68,7 @@ impl Disk<'_> {
     /// missed records.
     #[must_use]
     pub fn merge_pause_reason(self) -> Option<StorageFault> {
-        self.store
-            .shared
-            .disk()
-            .fault()
-            .filter(|why| matches!(why, StorageFault::Low { .. } | StorageFault::Full))
+        self.fault().filter(|why| matches!(why, StorageFault::Low { .. } | StorageFault::Full))
     }
 
     /// Measures disk usage by listing the data directory.

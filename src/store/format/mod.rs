@@ -59,14 +59,12 @@ pub use votes::QuorumView;
 pub(crate) use votes::Rows;
 
 pub(crate) fn missing_value(key: &Key) -> StorageError {
-    StorageError::Damaged { key: key.to_string(), problem: "its value is missing".to_owned() }
+    StorageError::damaged(key.as_str(), "its value is missing")
 }
 
 pub(crate) fn checked_key(bytes: &[u8]) -> Result<Key, StorageError> {
-    Key::from_bytes(bytes).map_err(|error| StorageError::Damaged {
-        key: String::from_utf8_lossy(bytes).into_owned(),
-        problem: error.to_string(),
-    })
+    Key::from_bytes(bytes)
+        .map_err(|error| StorageError::damaged(&String::from_utf8_lossy(bytes), error.to_string()))
 }
 
 /// Like [`Engine::scan`], for a visitor that can fail. Continues while `visit` returns `true`.

@@ -376,9 +376,7 @@ impl<'a> NewDatabase<'a> {
             self.done.dropped.insert(Family::History);
         }
         self.put(Family::Records, key.as_bytes(), key, &stored, value);
-        if let Some((family, at)) = stored.index() {
-            self.overlay.put(family, &expiry::expiry_key(at, key), &[]);
-        }
+        expiry::update_indexes(&mut self.overlay, key, None, Some(&stored));
         self.totals.add(key, &stored);
         if let Some(site) = stored.payer() {
             self.usage.entry(site).or_default().change(key, &stored, u64::saturating_add);
@@ -419,7 +417,7 @@ impl<'a> NewDatabase<'a> {
         last: &mut Overlay<'_>,
     ) -> Result<(), StorageError> {
         let (log, is_complete) = reports::copy(source, &mut self.overlay)?;
-        last.put(Family::Meta, meta::REPORTS.as_bytes(), &meta::encode(&log));
+        last.put_meta(meta::REPORTS, &log);
         if !is_complete {
             self.done.dropped.insert(Family::Superseded);
         }
@@ -427,7 +425,8 @@ impl<'a> NewDatabase<'a> {
         let read = requests::verify(&mut Verifier::new(source, &|_| {}, &mut |_| is_sound = false));
         if or_damage(read)?.is_ok() && is_sound {
             self.copy_entries(source, Family::Requests, "")?;
-            copy_meta(source, last, meta::REQUESTS)?;
+            let name = meta::REQUESTS.as_bytes();
+            last.set(Family::Meta, name.to_vec(), source.get(Family::Meta, name)?);
         } else {
             self.done.dropped.insert(Family::Requests);
             last.delete(Family::Meta, meta::REQUESTS.as_bytes());
@@ -466,7 +465,7 @@ impl<'a> NewDatabase<'a> {
             last.put_meta(meta::DATA_LOST, &None::<Timestamp>);
         }
         for (site, usage) in &self.usage {
-            last.put(Family::Meta, Usage::meta_name(*site).as_bytes(), &meta::encode(usage));
+            last.put_meta(&Usage::meta_name(*site), usage);
         }
         // Writes that peers may already have must not be restamped.
         if let Some(old) = self.copy_meta_entry::<Totals>(source, last, meta::TOTALS)? {
@@ -476,8 +475,8 @@ impl<'a> NewDatabase<'a> {
             self.totals.horizon = old.horizon;
             self.totals.site_actor = old.site_actor;
         }
-        last.put(Family::Meta, meta::TOTALS.as_bytes(), &meta::encode(&self.totals));
-        last.put(Family::Meta, meta::MUST_SYNC.as_bytes(), &meta::encode(&()));
+        last.put_meta(meta::TOTALS, &self.totals);
+        last.put_meta(meta::MUST_SYNC, &());
         Ok(())
     }
 
@@ -493,14 +492,8 @@ impl<'a> NewDatabase<'a> {
             return Ok(None);
         };
         if let Some(value) = &found {
-            last.put(Family::Meta, name.as_bytes(), &meta::encode(value));
+            last.put_meta(name, value);
         }
         Ok(found)
     }
-}
-
-fn copy_meta(source: &dyn Engine, to: &mut Overlay<'_>, name: &str) -> Result<(), StorageError> {
-    let name = name.as_bytes();
-    to.set(Family::Meta, name.to_vec(), source.get(Family::Meta, name)?);
-    Ok(())
 }

@@ -76,9 +76,7 @@ impl Rocks {
 
     pub(super) fn flush_all(&self) -> Result<(), StorageError> {
         let database = self.database()?;
-        let Database::Writable(db) = &*database else {
-            return Err(StorageError::Full("the database is read-only".to_owned()));
-        };
+        let db = database.writable()?;
         let families = Family::ALL.map(|family| database.family(family));
         let commit = database.last_commit();
         db.flush_cfs_opt(&families, &FlushOptions::default())?;
