@@ -185,7 +185,7 @@ impl<'a> WriteBatch<'a> {
         }
         // Before the commit, or a kill in between would leave a stored write without its line.
         if let Some(log) = &self.shared.audit {
-            log.append(&self.audited);
+            log.writes.lock().append(&self.audited);
         }
         if self.overlay.has_changes() {
             self.finish_commit();

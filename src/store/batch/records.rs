@@ -214,7 +214,7 @@ impl WriteBatch<'_> {
         if key.is_strong()
             && let Some(new) = &new
         {
-            self.shared.votes.index(key, &new.header);
+            self.shared.votes.keys.insert(key, &new.header);
         }
         self.update_context(key, old.as_deref(), new.as_deref());
         expiry::update_indexes(&mut self.overlay, key, old.as_deref(), new.as_deref());

@@ -102,7 +102,8 @@ impl StrongKeys {
         Ok(())
     }
 
-    pub(super) fn insert(&self, key: &Key, header: &Header) {
+    /// Adds a key. Call this before its record is committed.
+    pub(crate) fn insert(&self, key: &Key, header: &Header) {
         self.0.lock().insert(key, header);
     }
 

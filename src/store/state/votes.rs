@@ -10,7 +10,7 @@ use super::strong_keys::StrongKeys;
 use crate::engine::{Engine, StorageError};
 use crate::format::votes::read_votes;
 use crate::format::{QuorumView, meta};
-use kvs_core::model::{Header, Key, NodeId};
+use kvs_core::model::{Key, NodeId};
 use kvs_core::proto::quorum::{ConfigId, Register, Vote};
 
 /// Everything but the rows, as of the last commit. Reads are answered from here.
@@ -113,11 +113,6 @@ impl VoteState {
 
     pub(crate) fn lost_registers(&self) -> usize {
         self.committed.lock().lost.len()
-    }
-
-    /// Adds a strong key to the index. Call this before its record is committed.
-    pub(crate) fn index(&self, key: &Key, header: &Header) {
-        self.keys.insert(key, header);
     }
 
     /// Applies a committed batch, which has left the `deleted` strong keys without a value.

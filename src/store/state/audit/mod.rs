@@ -74,8 +74,4 @@ impl AuditLog {
         let refusals = AuditFiles::open(data_dir.clone(), "refusals", bytes_max / REFUSALS_PART);
         Self { writes: writes.into(), refusals: refusals.into(), window: Mutex::default() }
     }
-
-    pub(crate) fn append(&self, writes: &[AuditedWrite]) {
-        self.writes.lock().append(writes);
-    }
 }
