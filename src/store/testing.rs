@@ -3,22 +3,35 @@
 #![allow(missing_docs, clippy::must_use_candidate, clippy::unwrap_used, reason = "test code")]
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use uuid::Uuid;
 
 use crate::engine::memory::Memory;
-use crate::engine::{Changes, Engine, Family, ScanVisitor, StorageError};
+use crate::engine::rocks::{Rocks, RocksSettings};
+use crate::engine::{Changes, Engine, EngineEntry, Family, ScanVisitor, StorageError};
 use crate::format::Verifier;
+use crate::format::lost::parse_key;
 use crate::format::reports;
 use crate::state::CachedMeta;
 use crate::state::CausalState;
 use crate::state::FeedWindow;
 use crate::state::Tree;
-use crate::{Change, Lifetime, Store, Write};
-use kvs_core::model::{Condition, ContentType, Expected, Header, Key};
+use crate::{Change, Lifetime, LostWrite, MergeResult, Store, SyncSessions, Write, WriteError};
+use kvs_core::model::{Condition, ContentType, Expected, Header, Key, Record};
 
 impl Store {
+    /// Recomputes [`Self::fingerprint`] from all records. No write may be in progress.
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], StorageError> {
+        let tree = Tree::build(self.shared.engine.as_ref(), &self.shared.merkle_key)?;
+        Ok(tree.merkle.root().all.fingerprint())
+    }
+
     /// Checks the Merkle tree for consistency. If `settled` is set,
     /// also compares all in-memory state with the disk; no write may be in progress.
     ///
@@ -61,6 +74,53 @@ impl Store {
             );
             self.shared.recent.check_invariants(engine).expect("the records can be read");
         }
+    }
+}
+
+impl SyncSessions<'_> {
+    /// Merges complete records ([`Record::is_intact`]) as if a peer had pushed them.
+    ///
+    /// # Errors
+    /// See [`Self::apply_pushed`].
+    pub async fn apply(self, records: Vec<(Key, Record)>) -> Result<MergeResult, WriteError> {
+        self.apply_pushed(records, Vec::new(), Vec::new()).await
+    }
+}
+
+impl Rocks {
+    /// Like [`Self::open_with`], with a typical limit on open files.
+    ///
+    /// # Errors
+    /// See [`Self::open_with`].
+    pub fn open(dir: &Path, cache_bytes: usize, sync: bool) -> Result<Self, StorageError> {
+        let usual = RocksSettings { data_files_max: 1024, ..RocksSettings::OFFLINE };
+        Self::open_with(dir, RocksSettings { cache_bytes, sync, ..usual })
+    }
+}
+
+impl Changes {
+    /// Adds an entry to write.
+    pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
+        self.writes.push((family, key.to_vec(), Some(Bytes::copy_from_slice(value))));
+    }
+
+    /// Adds an entry to remove.
+    pub fn delete(&mut self, family: Family, key: &[u8]) {
+        self.writes.push((family, key.to_vec(), None));
+    }
+}
+
+impl FromIterator<EngineEntry> for Changes {
+    fn from_iter<I: IntoIterator<Item = EngineEntry>>(writes: I) -> Self {
+        Self { writes: writes.into_iter().collect(), ..Self::default() }
+    }
+}
+
+impl LostWrite {
+    /// Whether the record under `key` is about the lost write `uuid`.
+    #[must_use]
+    pub fn describes(key: &Key, uuid: Uuid) -> bool {
+        parse_key(key).is_some_and(|(_, found)| found == uuid)
     }
 }
 

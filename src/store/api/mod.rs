@@ -24,9 +24,9 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::batch::WriteBatch;
-use crate::engine::{Engine, Family, OpenError, StorageError};
+use crate::engine::{Engine, Family, OpenError};
 use crate::shared::Shared;
-use crate::state::{Author, Identity, Tree};
+use crate::state::{Author, Identity};
 use crate::types::{Counts, Settings, WriteError};
 use crate::write::job::{Job, respond};
 use crate::write::writer::Writer;
@@ -131,15 +131,6 @@ impl Store {
         // A sweep may have run between the two reads.
         let due = self.shared.count_unswept().unwrap_or_default().min(keys);
         Counts { keys: keys - due, tombstones: tombstones + due }
-    }
-
-    /// Recomputes [`Self::fingerprint`] from all records. No write may be in progress.
-    ///
-    /// # Errors
-    /// Fails on a storage error or damaged data.
-    pub fn recomputed_fingerprint(&self) -> Result<[u8; 32], StorageError> {
-        let tree = Tree::build(self.shared.engine.as_ref(), &self.shared.merkle_key)?;
-        Ok(tree.merkle.root().all.fingerprint())
     }
 
     /// Runs `work` on a blocking thread, or inline on a single-threaded runtime such as the

@@ -194,16 +194,6 @@ pub struct Changes {
 }
 
 impl Changes {
-    /// Adds an entry to write.
-    pub fn put(&mut self, family: Family, key: &[u8], value: &[u8]) {
-        self.writes.push((family, key.to_vec(), Some(Bytes::copy_from_slice(value))));
-    }
-
-    /// Adds an entry to remove.
-    pub fn delete(&mut self, family: Family, key: &[u8]) {
-        self.writes.push((family, key.to_vec(), None));
-    }
-
     /// Compares the expected entries with those that `get` returns.
     fn check<V: AsRef<[u8]>>(
         &self,
@@ -217,12 +207,6 @@ impl Changes {
             }
         }
         Ok(())
-    }
-}
-
-impl FromIterator<EngineEntry> for Changes {
-    fn from_iter<I: IntoIterator<Item = EngineEntry>>(writes: I) -> Self {
-        Self { writes: writes.into_iter().collect(), ..Self::default() }
     }
 }
 

@@ -41,12 +41,6 @@ impl LostWrite {
         let winner = winner.map(|header| Entry { header, body: None });
         Some(Superseded { key, at, causal, txn, lost, winner })
     }
-
-    /// Whether the record under `key` is about the lost write `uuid`.
-    #[must_use]
-    pub fn describes(key: &Key, uuid: Uuid) -> bool {
-        parse_key(key).is_some_and(|(_, found)| found == uuid)
-    }
 }
 
 /// Returns the number of a report in its site's log, and the uuid of the lost write.

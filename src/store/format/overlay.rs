@@ -59,7 +59,7 @@ impl<'a> Overlay<'a> {
     }
 
     pub(crate) fn delete(&mut self, family: Family, key: &[u8]) {
-        self.changes.delete(family, key);
+        self.set(family, key.to_vec(), None);
     }
 
     pub(crate) fn fail(&mut self, error: StorageError) {

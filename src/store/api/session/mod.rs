@@ -191,14 +191,6 @@ impl SyncSessions<'_> {
         Some(written.count()).filter(|count| is_known || *count == 0)
     }
 
-    /// Merges complete records ([`Record::is_intact`]) as if a peer had pushed them.
-    ///
-    /// # Errors
-    /// See [`Self::apply_pushed`].
-    pub async fn apply(self, records: Vec<(Key, Record)>) -> Result<MergeResult, WriteError> {
-        self.apply_pushed(records, Vec::new(), Vec::new()).await
-    }
-
     /// Merges a push: first complete records, then touches, which carry no values. These writes and
     /// the ones they `replaced` are added to the context.
     ///

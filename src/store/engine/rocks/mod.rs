@@ -49,8 +49,6 @@ use watermark::Watermark;
 /// The database's subdirectory in a data directory or backup. The number is the disk format
 /// version, which keeps kvs from opening a format it doesn't support.
 pub const DATABASE_DIR: &str = "db-8";
-/// The default limit on open data files.
-const DATA_FILES_MAX: u32 = 1024;
 /// Closing waits up to five seconds for running reads to finish.
 const CLOSE_TRIES: usize = 500;
 const CLOSE_AGAIN: Duration = Duration::from_millis(10);
@@ -180,15 +178,6 @@ fn format_of(database: &Path) -> Option<u32> {
 }
 
 impl Rocks {
-    /// Like [`Self::open_with`], with the default limit on open files.
-    ///
-    /// # Errors
-    /// See [`Self::open_with`].
-    pub fn open(dir: &Path, cache_bytes: usize, sync: bool) -> Result<Self, StorageError> {
-        let usual = RocksSettings { data_files_max: DATA_FILES_MAX, ..RocksSettings::OFFLINE };
-        Self::open_with(dir, RocksSettings { cache_bytes, sync, ..usual })
-    }
-
     /// Opens or creates the database in `dir`. If the disk is full, it is opened read-only and
     /// writes fail with [`StorageError::Full`] until [`Engine::reopen`] succeeds.
     ///
