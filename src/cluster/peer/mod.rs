@@ -43,19 +43,19 @@ pub(crate) const CATCH_UPS_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamKind {
     /// New commits, store summaries and heartbeats from the side that opened the stream.
-    Push,
+    Push = 1,
     /// One reconcile session, driven by the side that opened the stream.
-    Session,
+    Session = 2,
     /// The system set of the side that opened the stream.
-    System,
+    System = 3,
     /// Paxos requests from the side that opened the stream.
-    Quorum,
+    Quorum = 4,
     /// Requests for strong keys from the side that opened the stream, and its answers to the other's.
-    Forward,
+    Forward = 5,
     /// The state of one register, for the voter that opened the stream. Needs protocol 11.
-    CatchUp,
+    CatchUp = 6,
     /// Large values from the side that opened the stream. Needs protocol 13.
-    Offer,
+    Offer = 7,
 }
 
 impl StreamKind {
@@ -81,15 +81,7 @@ impl StreamKind {
 
     /// The first byte of a stream.
     fn code(self) -> u8 {
-        match self {
-            Self::Push => 1,
-            Self::Session => 2,
-            Self::System => 3,
-            Self::Quorum => 4,
-            Self::Forward => 5,
-            Self::CatchUp => 6,
-            Self::Offer => 7,
-        }
+        self as u8
     }
 
     fn from_code(code: u8) -> Option<Self> {

@@ -19,23 +19,23 @@ const LOG_SPAN: Duration = Duration::from_secs(10);
 /// The length at which text from a peer is truncated in logs and errors.
 const QUOTED_CHARS_MAX: usize = 400;
 
-/// The `reason` label of the `peer_refused` metric.
+/// The `reason` label of the `peer_refused` metric. The numbers are sent to the peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Reason {
     /// One side rejected the other's certificate.
-    Tls,
+    Tls = 1,
     /// The peer does not know the cluster's secret.
-    Secret,
+    Secret = 2,
     /// The peer's name or id doesn't match its certificate or the member list.
-    Name,
+    Name = 3,
     /// The peer violated the protocol.
-    Malformed,
+    Malformed = 4,
     /// The peer announced a frame that exceeds the size limit.
-    Oversized,
+    Oversized = 5,
     /// The peer missed a deadline.
-    Timeout,
+    Timeout = 6,
     /// A site was turned away.
-    Site,
+    Site = 7,
 }
 
 impl Reason {
@@ -53,15 +53,7 @@ impl Reason {
 
     /// Returns the QUIC error code to close with. Zero is reserved for a graceful close.
     pub(super) fn code(self) -> u32 {
-        match self {
-            Self::Tls => 1,
-            Self::Secret => 2,
-            Self::Name => 3,
-            Self::Malformed => 4,
-            Self::Oversized => 5,
-            Self::Timeout => 6,
-            Self::Site => 7,
-        }
+        self as u32
     }
 }
 
