@@ -98,13 +98,11 @@ impl From<Rejection> for ConnectError {
 
 impl From<FrameError> for ConnectError {
     fn from(error: FrameError) -> Self {
-        let detail = format!("cannot read the hello: {error}");
-        match error {
-            FrameError::Truncated | FrameError::Damaged(_) => {
-                Rejection::new(Reason::Malformed, detail).into()
+        match error.violation() {
+            Some(reason) => {
+                Rejection::new(reason, format!("cannot read the hello: {error}")).into()
             }
-            FrameError::Oversized { .. } => Rejection::new(Reason::Oversized, detail).into(),
-            _ => Self::Lost(error.to_string()),
+            None => Self::Lost(error.to_string()),
         }
     }
 }
@@ -112,17 +110,11 @@ impl From<FrameError> for ConnectError {
 impl From<FrameError> for PeerError {
     fn from(error: FrameError) -> Self {
         match &error {
-            FrameError::Truncated | FrameError::Damaged(_) | FrameError::Oversized { .. } => {
-                Self::Malformed(error.to_string())
-            }
             FrameError::Lost(cause) => connection_error(cause)
                 .and_then(hub_rejection)
                 .unwrap_or_else(|| Self::Unreachable(error.to_string())),
-            FrameError::Silent(_)
-            | FrameError::Crowded(_)
-            | FrameError::Stuck(_)
-            | FrameError::Slow
-            | FrameError::Broken => Self::Unreachable(error.to_string()),
+            _ if error.violation().is_some() => Self::Malformed(error.to_string()),
+            _ => Self::Unreachable(error.to_string()),
         }
     }
 }

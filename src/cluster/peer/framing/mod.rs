@@ -14,6 +14,7 @@ use tokio::time::{Sleep, sleep, timeout};
 
 use super::PeerError;
 use super::limits::{FrameBudget, FramePermit};
+use super::rejection::Reason;
 use super::tls::STREAM_WINDOW_BYTES;
 use kvs_core::model::with_guard;
 use kvs_core::proto::wire;
@@ -224,8 +225,7 @@ impl Stream {
     /// Returns `Unreachable` if the stream is broken, or `Malformed` if a frame is truncated,
     /// oversized or corrupt. The stream cannot be used afterwards.
     pub async fn receive(&mut self) -> Result<Option<Bytes>, PeerError> {
-        let received = self.read_frame(None).await;
-        self.count_errors(received)
+        self.read_frame(None).await.map_err(|error| self.count_error(error))
     }
 
     /// Like [`Stream::receive`], but times out if nothing arrives for `idle`, or if a frame's rate
@@ -235,25 +235,17 @@ impl Stream {
     /// Returns `Unreachable` on timeout, in which case the call may be retried. See also
     /// [`Stream::receive`].
     pub async fn receive_within(&mut self, idle: Duration) -> Result<Option<Bytes>, PeerError> {
-        let received = self.read_frame(Some(idle)).await;
-        self.count_errors(received)
+        self.read_frame(Some(idle)).await.map_err(|error| self.count_error(error))
     }
 
-    /// Counts protocol violations and converts the error.
-    fn count_errors(
-        &self,
-        received: Result<Option<Bytes>, FrameError>,
-    ) -> Result<Option<Bytes>, PeerError> {
-        match &received {
-            Err(FrameError::Truncated | FrameError::Damaged(_)) => {
-                self.counters.malformed.inc();
-            }
-            Err(FrameError::Oversized { .. }) => {
-                self.counters.oversized.inc();
-            }
-            _ => {}
+    /// Converts an error, and counts it if it is a protocol violation.
+    fn count_error(&self, error: FrameError) -> PeerError {
+        if let Some(reason) = error.violation() {
+            let Counters { malformed, oversized, .. } = &self.counters;
+            let counter = if reason == Reason::Oversized { oversized } else { malformed };
+            counter.inc();
         }
-        received.map_err(PeerError::from)
+        error.into()
     }
 
     pub(super) async fn read_frame(
@@ -435,6 +427,17 @@ pub(super) enum FrameError {
     Slow,
     #[error("an earlier frame was only partly sent")]
     Broken,
+}
+
+impl FrameError {
+    /// Says how a peer that caused this error has violated the protocol, if it has.
+    pub(super) fn violation(&self) -> Option<Reason> {
+        match self {
+            Self::Truncated | Self::Damaged(_) => Some(Reason::Malformed),
+            Self::Oversized { .. } => Some(Reason::Oversized),
+            _ => None,
+        }
+    }
 }
 
 #[cfg(test)]
