@@ -268,7 +268,7 @@ impl Stream {
             }
             let missing = frame.sent_bytes - frame.sent.len();
             if missing == 0 {
-                return self.finish_frame().map(Some);
+                return self.frame.take().map(|frame| self.finish_frame(frame)).transpose();
             }
             // Doubling keeps the total copying linear.
             if frame.sent.len() == frame.sent.capacity() {
@@ -310,11 +310,9 @@ impl Stream {
         Ok(true)
     }
 
-    /// Takes the completed frame and decompresses it if necessary.
-    fn finish_frame(&mut self) -> Result<Bytes, FrameError> {
-        let Some(PartialFrame { sent_bytes, plain_bytes, sent, permit }) = self.frame.take() else {
-            return Err(FrameError::Truncated);
-        };
+    /// Counts a completed frame and decompresses it if necessary.
+    fn finish_frame(&mut self, frame: PartialFrame) -> Result<Bytes, FrameError> {
+        let PartialFrame { sent_bytes, plain_bytes, sent, permit } = frame;
         self.count_received(sent_bytes + HEAD_BYTES);
         self.bytes_answered = self.bytes_sent;
         let plain = if sent_bytes == plain_bytes {
