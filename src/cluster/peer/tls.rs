@@ -261,39 +261,48 @@ pub(super) fn configure(material: Material, clock: &Clock) -> Result<Tls, Error>
         .with_single_cert(chain.clone(), key.clone_key())?;
     // The server picks the first of these that the client has too.
     server.alpn_protocols = PROTOCOLS.newest_first().map(alpn).collect();
-    server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.send_tls13_tickets = 0;
-    server.max_early_data_size = 0;
 
     let mut client = ClientConfig::builder_with_details(provider(), time)
         .with_protocol_versions(&[&TLS13])?
         .with_webpki_verifier(server_verifier)
         .with_client_auth_cert(chain.clone(), key.clone_key())?;
     client.alpn_protocols.clone_from(&server.alpn_protocols);
-    client.resumption = Resumption::disabled();
-    client.enable_early_data = false;
 
-    let unfit = |e: quinn::crypto::rustls::NoInitialCipherSuite| Error::General(e.to_string());
-    let server = QuicServerConfig::try_from(server).map_err(unfit)?;
-    let server = server_config(server, transport_config(1, STRANGER_WINDOW_BYTES));
-    let client = QuicClientConfig::try_from(client).map_err(unfit)?;
-    let mut client = quinn::ClientConfig::new(Arc::new(client));
+    let server = server_config(server, transport_config(1, STRANGER_WINDOW_BYTES))?;
     // The peer may open streams once it has proven itself.
-    client.transport_config(Arc::new(transport_config(0, CONNECTION_WINDOW_BYTES)));
+    let client = client_config(client, transport_config(0, CONNECTION_WINDOW_BYTES))?;
     Ok(Tls { server, client, verifier: client_verifier, material })
 }
 
+/// Configures the accepting side of QUIC, without resumption or early data.
 pub(super) fn server_config(
-    tls: QuicServerConfig,
+    mut tls: ServerConfig,
     transport: TransportConfig,
-) -> quinn::ServerConfig {
+) -> Result<quinn::ServerConfig, Error> {
+    tls.session_storage = Arc::new(NoServerSessionStorage {});
+    tls.send_tls13_tickets = 0;
+    tls.max_early_data_size = 0;
+    let tls = QuicServerConfig::try_from(tls).map_err(|e| Error::General(e.to_string()))?;
     let mut server = quinn::ServerConfig::with_crypto(Arc::new(tls));
     server
         .transport_config(Arc::new(transport))
         .max_incoming(ATTEMPTS_MAX)
         .incoming_buffer_size(ATTEMPT_BYTES_MAX)
         .incoming_buffer_size_total(ATTEMPTS_BYTES_MAX);
-    server
+    Ok(server)
+}
+
+/// Configures the dialing side of QUIC, without resumption or early data.
+pub(super) fn client_config(
+    mut tls: ClientConfig,
+    transport: TransportConfig,
+) -> Result<quinn::ClientConfig, Error> {
+    tls.resumption = Resumption::disabled();
+    tls.enable_early_data = false;
+    let tls = QuicClientConfig::try_from(tls).map_err(|e| Error::General(e.to_string()))?;
+    let mut client = quinn::ClientConfig::new(Arc::new(tls));
+    client.transport_config(Arc::new(transport));
+    Ok(client)
 }
 
 /// Returns the peer's verified certificate chain, leaf first. Empty until the handshake completes.

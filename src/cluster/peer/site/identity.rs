@@ -6,15 +6,14 @@
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{ConnectionId, TransportConfig, ValidationTokenConfig};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
+use rustls::client::AlwaysResolvesClientRawPublicKeys;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{AlwaysResolvesClientRawPublicKeys, Resumption};
 use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::version::TLS13;
 use rustls::{
@@ -116,10 +115,7 @@ pub(super) fn hub_config(material: &Material, clock: &Clock) -> Result<quinn::Se
         .with_client_cert_verifier(Arc::new(KeyHolder))
         .with_cert_resolver(Arc::new(HubChain::new(material, clock)?));
     server.alpn_protocols = vec![PROTOCOL.to_vec()];
-    server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.send_tls13_tickets = 0;
-    let server = QuicServerConfig::try_from(server).map_err(|e| Error::General(e.to_string()))?;
-    let mut server = tls::server_config(server, site_transport_config(STREAMS_MAX));
+    let mut server = tls::server_config(server, site_transport_config(STREAMS_MAX))?;
     let mut tokens = ValidationTokenConfig::default();
     tokens.sent(0);
     server.validation_token_config(tokens);
@@ -137,15 +133,11 @@ pub(super) fn site_config(
         .with_custom_certificate_verifier(Arc::new(TrustedServer::Member(authorities.to_vec())))
         .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(signer)));
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
-    client.resumption = Resumption::disabled();
     client.enable_sni = false;
-    let client = QuicClientConfig::try_from(client).map_err(|e| Error::General(e.to_string()))?;
-    let mut client = quinn::ClientConfig::new(Arc::new(client));
+    let mut client = tls::client_config(client, site_transport_config(0))?;
     let clock = clock.clone();
     let first_id = move || ConnectionId::new(&[MARK, clock.random()].concat());
-    client
-        .transport_config(Arc::new(site_transport_config(0)))
-        .initial_dst_cid_provider(Arc::new(first_id));
+    client.initial_dst_cid_provider(Arc::new(first_id));
     Ok(client)
 }
 
