@@ -20,7 +20,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::{Instant, sleep};
 
 use super::channel::{ASK_AGAIN_MAX, ChannelError};
-use super::{FETCH_WAIT, Peer, QuorumShared};
+use super::{FETCH_WAIT, Peer, QuorumLink, QuorumShared};
 use crate::peer::{CATCH_UPS_MAX, Link, Stream, StreamKind};
 use kvs_core::proto::quorum::{
     Ballot, ConfigId, DiffRequest, Proposal, Register, RequestKind, VoterRequest,
@@ -288,16 +288,18 @@ impl QuorumShared {
         let frame = stream.receive_within(FETCH_WAIT).await?.ok_or_else(ChannelError::closed)?;
         self.store.blocking(move |_| Ok(request.complete(rows, wire::decode(&frame)?))).await
     }
+}
 
+impl QuorumLink {
     /// Answers a peer that is catching up, or closes the stream if this node has no such state.
-    pub(super) async fn serve_catch_up(
-        &self,
-        peer: &Peer,
-        stream: &mut Stream,
-    ) -> Result<(), ChannelError> {
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn serve_catch_up(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        let Self { shared, peer } = self;
         let frame = stream.receive_within(FETCH_WAIT).await?.ok_or_else(ChannelError::closed)?;
         let request: DiffRequest = wire::decode(&frame)?;
-        let votes = self.store.votes();
+        let votes = shared.store.votes();
         let bytes = votes.vote(&votes.view().config, request.register).0.head.size();
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(SENDING_BYTES_MAX);
         let _permit = peer.sending.0.acquire_many(bytes).await;
@@ -305,7 +307,7 @@ impl QuorumShared {
         let Some(state) = votes.accepted(request.register).await? else { return Ok(()) };
         // Two foundings can give the same ballot to different states.
         if [before, votes.view().config_id] == [request.config; 2] {
-            let diff = self.store.blocking(move |_| wire::encode(&request.answer(state))).await;
+            let diff = shared.store.blocking(move |_| wire::encode(&request.answer(state))).await;
             stream.send_within(&diff, FETCH_WAIT).await?;
         }
         Ok(())

@@ -16,7 +16,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 
 use super::messages::RpcMessage;
-use super::{Peer, QuorumShared};
+use super::{Peer, QuorumLink, QuorumShared};
 use crate::pacing::Backoff;
 use crate::peer::{Link, PeerError, Stream, StreamKind};
 use kvs_core::model::{NodeId, Timestamp};
@@ -335,38 +335,6 @@ impl QuorumShared {
         Ok(())
     }
 
-    pub(super) async fn serve_requests(
-        &self,
-        channel: &Channel,
-        stream: &mut Stream,
-    ) -> Result<(), ChannelError> {
-        while let Some(frame) = stream.receive().await? {
-            let VoterRequests { view, is_unfit, mut requests } = wire::decode(&frame)?;
-            channel.heard.lock().is_unfit = is_unfit;
-            if let Some((config, ready)) = view {
-                // This comes first: the requests may be for this configuration, and whoever waits
-                // for the peer's view expects to find it stored.
-                self.store.votes().learn_config(config.clone()).await?;
-                let own = self.store.votes().view().config;
-                let is_foreign = config.is_foreign_to(&own);
-                let is_newcomer = own.is_standalone && !config.is_standalone && config.is_founded();
-                channel.view.send_replace(Some(QuorumView::new(config, ready)));
-                if is_foreign {
-                    let advice = self.explain_foreign(channel);
-                    tracing::warn!("{advice}");
-                    if is_newcomer {
-                        self.store.votes().note_foreign_quorum(advice);
-                    }
-                }
-            }
-            self.expand_staged_accepts(&mut requests);
-            let replies = self.store.votes().answer(requests).await;
-            let replies = VoterReplies { clock: self.clock.now(), uptime: self.uptime(), replies };
-            stream.send(&wire::encode(&replies)).await?;
-        }
-        Ok(())
-    }
-
     /// Asks a node once, which may be this one.
     pub(super) async fn ask(&self, node: NodeId, request: VoterRequest) -> VoterReply {
         if node == self.id {
@@ -398,5 +366,42 @@ impl QuorumShared {
             }
             sleep(backoff.next(ASK_AGAIN_MIN, ASK_AGAIN_MAX)).await;
         }
+    }
+}
+
+impl QuorumLink {
+    /// Serves a stream of requests that the peer has opened.
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn serve_requests(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        let Self { shared, peer } = self;
+        let channel = &peer.channel;
+        while let Some(frame) = stream.receive().await? {
+            let VoterRequests { view, is_unfit, mut requests } = wire::decode(&frame)?;
+            channel.heard.lock().is_unfit = is_unfit;
+            if let Some((config, ready)) = view {
+                // This comes first: the requests may be for this configuration, and whoever waits
+                // for the peer's view expects to find it stored.
+                shared.store.votes().learn_config(config.clone()).await?;
+                let own = shared.store.votes().view().config;
+                let is_foreign = config.is_foreign_to(&own);
+                let is_newcomer = own.is_standalone && !config.is_standalone && config.is_founded();
+                channel.view.send_replace(Some(QuorumView::new(config, ready)));
+                if is_foreign {
+                    let advice = shared.explain_foreign(channel);
+                    tracing::warn!("{advice}");
+                    if is_newcomer {
+                        shared.store.votes().note_foreign_quorum(advice);
+                    }
+                }
+            }
+            shared.expand_staged_accepts(&mut requests);
+            let replies = shared.store.votes().answer(requests).await;
+            let replies =
+                VoterReplies { clock: shared.clock.now(), uptime: shared.uptime(), replies };
+            stream.send(&wire::encode(&replies)).await?;
+        }
+        Ok(())
     }
 }

@@ -20,7 +20,7 @@ use tokio_util::task::TaskTracker;
 use super::channel::{ChannelError, FRAME_BYTES, FRAME_MESSAGES_MAX, RETRY_DELAY};
 use super::messages::{Rpc, RpcFrame, RpcMessage, RpcReply};
 use super::route::Route;
-use super::{FETCH_WAIT, Peer, QuorumError, QuorumShared};
+use super::{FETCH_WAIT, Peer, QuorumError, QuorumLink, QuorumShared};
 use crate::peer::{Link, Stream, StreamKind};
 use kvs_core::proto::quorum::{ConfigId, RequestKind, VoterRequest};
 use kvs_core::proto::wire;
@@ -157,51 +157,6 @@ impl QuorumShared {
         std::future::pending().await
     }
 
-    /// Serves a peer's calls, and delivers its replies to the callers on this node.
-    pub(super) async fn serve_rpcs(
-        self: &Arc<Self>,
-        peer: &Arc<Peer>,
-        stream: &mut Stream,
-    ) -> Result<(), ChannelError> {
-        let mut running = JoinSet::new();
-        while let Some(frame) = stream.receive().await? {
-            let RpcFrame { uptime, messages } = wire::decode(&frame)?;
-            peer.channel.on_reply(uptime, self.clock.instant());
-            while running.try_join_next().is_some() {}
-            for message in messages {
-                match wire::decode(&message)? {
-                    RpcMessage::Reply(number, reply) => {
-                        if let Some(awaited) = peer.rpcs.awaited.lock().remove(&number) {
-                            let _ = awaited.send(reply);
-                        }
-                    }
-                    RpcMessage::Health(health) => *peer.health.lock() = health,
-                    RpcMessage::CatchUp(register, ballot) => {
-                        self.catch_up_with(peer, register, ballot);
-                    }
-                    RpcMessage::Call { number, .. } if running.len() >= RPCS_MAX => {
-                        peer.enqueue(&RpcMessage::Reply(number, RpcReply::Declined));
-                    }
-                    RpcMessage::Call { number, config, deadline, rpc } => {
-                        // The uptime is rounded down, which must not extend the deadline.
-                        let left =
-                            Duration::from_millis(deadline.saturating_sub(self.uptime() + 1));
-                        let deadline =
-                            self.clock.instant() + left.min(FETCH_WAIT.max(self.timeout));
-                        let shared = Arc::clone(self);
-                        let peer = Arc::clone(peer);
-                        running.spawn(async move {
-                            let _call = peer.rpcs.served.token();
-                            let reply = shared.run_peers_rpc(&peer, config, rpc, deadline).await;
-                            peer.enqueue(&RpcMessage::Reply(number, reply));
-                        });
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
     async fn run_peers_rpc(
         self: Arc<Self>,
         peer: &Peer,
@@ -269,5 +224,52 @@ impl QuorumShared {
             }
             _ => RpcReply::Declined,
         }
+    }
+}
+
+impl QuorumLink {
+    /// Serves the peer's calls, and delivers its replies to the callers on this node.
+    ///
+    /// # Errors
+    /// See [`ChannelError`].
+    pub async fn serve_forwards(&self, stream: &mut Stream) -> Result<(), ChannelError> {
+        let Self { shared, peer } = self;
+        let mut running = JoinSet::new();
+        while let Some(frame) = stream.receive().await? {
+            let RpcFrame { uptime, messages } = wire::decode(&frame)?;
+            peer.channel.on_reply(uptime, shared.clock.instant());
+            while running.try_join_next().is_some() {}
+            for message in messages {
+                match wire::decode(&message)? {
+                    RpcMessage::Reply(number, reply) => {
+                        if let Some(awaited) = peer.rpcs.awaited.lock().remove(&number) {
+                            let _ = awaited.send(reply);
+                        }
+                    }
+                    RpcMessage::Health(health) => *peer.health.lock() = health,
+                    RpcMessage::CatchUp(register, ballot) => {
+                        shared.catch_up_with(peer, register, ballot);
+                    }
+                    RpcMessage::Call { number, .. } if running.len() >= RPCS_MAX => {
+                        peer.enqueue(&RpcMessage::Reply(number, RpcReply::Declined));
+                    }
+                    RpcMessage::Call { number, config, deadline, rpc } => {
+                        // The uptime is rounded down, which must not extend the deadline.
+                        let left =
+                            Duration::from_millis(deadline.saturating_sub(shared.uptime() + 1));
+                        let deadline =
+                            shared.clock.instant() + left.min(FETCH_WAIT.max(shared.timeout));
+                        let shared = Arc::clone(shared);
+                        let peer = Arc::clone(peer);
+                        running.spawn(async move {
+                            let _call = peer.rpcs.served.token();
+                            let reply = shared.run_peers_rpc(&peer, config, rpc, deadline).await;
+                            peer.enqueue(&RpcMessage::Reply(number, reply));
+                        });
+                    }
+                }
+            }
+        }
+        Ok(())
     }
 }

@@ -37,7 +37,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::peer::{Link, Stream};
+use crate::peer::Link;
 use catch_up::{SendLimit, Staging, WantedRegisters};
 use channel::Channel;
 pub use channel::ChannelError;
@@ -171,30 +171,6 @@ pub struct QuorumLink {
 }
 
 impl QuorumLink {
-    /// Serves a stream of requests that the peer has opened.
-    ///
-    /// # Errors
-    /// See [`ChannelError`].
-    pub async fn serve_requests(&self, stream: &mut Stream) -> Result<(), ChannelError> {
-        self.shared.serve_requests(&self.peer.channel, stream).await
-    }
-
-    /// Serves a stream of forwarded requests that the peer has opened.
-    ///
-    /// # Errors
-    /// See [`ChannelError`].
-    pub async fn serve_forwards(&self, stream: &mut Stream) -> Result<(), ChannelError> {
-        self.shared.serve_rpcs(&self.peer, stream).await
-    }
-
-    /// Serves a stream on which the peer catches up with a register.
-    ///
-    /// # Errors
-    /// See [`ChannelError`].
-    pub async fn serve_catch_up(&self, stream: &mut Stream) -> Result<(), ChannelError> {
-        self.shared.serve_catch_up(&self.peer, stream).await
-    }
-
     /// Notes whether a heartbeat has gone unanswered. A silent peer is no route to a majority.
     pub fn set_silent(&self, is_silent: bool) {
         self.peer.is_silent.store(is_silent, Relaxed);
