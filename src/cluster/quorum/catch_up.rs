@@ -16,7 +16,7 @@ use std::time::Duration;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use super::channel::{ASK_AGAIN_MAX, ChannelError};
@@ -35,7 +35,7 @@ const CATCH_UPS_MIN: usize = 4;
 /// size, the link thus has about a second of work waiting, however fast it is.
 const ARRIVALS_COUNT_FOR: Duration = Duration::from_millis(500);
 /// The memory for the states that one peer is being sent.
-const SENDING_BYTES_MAX: u32 = 8 << 20;
+pub(super) const SENDING_BYTES_MAX: u32 = 8 << 20;
 /// The memory for the changes that arrive during a fetch. Beyond that, another fetch brings them.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
@@ -83,15 +83,6 @@ impl WantedRegisters {
             return None;
         }
         self.registers.lock().iter().map(|(register, _)| *register).rfind(|it| running.insert(*it))
-    }
-}
-
-/// Limits the states that this node is sending to one peer.
-pub(super) struct SendLimit(Semaphore);
-
-impl Default for SendLimit {
-    fn default() -> Self {
-        Self(Semaphore::new(SENDING_BYTES_MAX as usize))
     }
 }
 
@@ -302,7 +293,7 @@ impl QuorumLink {
         let votes = shared.store.votes();
         let bytes = votes.vote(&votes.view().config, request.register).0.head.size();
         let bytes = u32::try_from(bytes).unwrap_or(u32::MAX).min(SENDING_BYTES_MAX);
-        let _permit = peer.sending.0.acquire_many(bytes).await;
+        let _permit = peer.sending.acquire_many(bytes).await;
         let before = votes.view().config_id;
         let Some(state) = votes.accepted(request.register).await? else { return Ok(()) };
         // Two foundings can give the same ballot to different states.

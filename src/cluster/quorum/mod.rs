@@ -38,7 +38,7 @@ use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::peer::Link;
-use catch_up::{SendLimit, Staging, WantedRegisters};
+use catch_up::{SENDING_BYTES_MAX, Staging, WantedRegisters};
 use channel::Channel;
 pub use channel::ChannelError;
 use forward::PendingRpcs;
@@ -146,7 +146,8 @@ struct Peer {
     is_silent: AtomicBool,
     health: Mutex<VoterHealth>,
     wanted: WantedRegisters,
-    sending: SendLimit,
+    /// Limits the states that this node is sending to the peer, in bytes.
+    sending: Semaphore,
     unseen: Mutex<Unseen>,
     /// The relayed writes whose replies the peer need not keep any longer.
     answered: Mutex<Vec<WriteId>>,
@@ -253,7 +254,7 @@ impl Quorum {
             is_silent: false.into(),
             health: VoterHealth::ASSUMED.into(),
             wanted: WantedRegisters::default(),
-            sending: SendLimit::default(),
+            sending: Semaphore::new(SENDING_BYTES_MAX as usize),
             unseen: Mutex::default(),
             answered: Mutex::default(),
         };

@@ -96,7 +96,7 @@ impl Responder<'_> {
                     it.report().is_none_or(|key| self.connection.share.may_write(key))
                 });
                 faults.truncate(FAULTS_MAX);
-                self.hub.change_status(&self.connection.site, |status| status.set_faults(faults));
+                self.hub.change_status(&self.connection.site, |it| it.faults = Some(faults));
                 // Each change is stored and replicated.
                 sleep(HEALTH_PAUSE).await;
                 return Ok(());

@@ -59,10 +59,6 @@ impl Status {
         }
     }
 
-    pub(super) fn set_faults(&mut self, faults: Vec<SiteFault>) {
-        self.faults = Some(faults);
-    }
-
     pub(super) fn on_terms_changed(&mut self) {
         self.error.take_if(|error| error == NEWER_TERMS);
     }
