@@ -4,8 +4,19 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use kvs_core::proto::wire;
+use kvs_store::feed::FeedEntry;
+
 /// When a slow link has to skip pushes, it still carries this much of the latest small writes.
 const LATEST_BYTES: usize = 2 << 10;
+
+/// Estimates the size of the push of a write. If the value is larger than `value_bytes_max`, the
+/// push has only its header.
+pub(crate) fn pushed_bytes(entry: &FeedEntry, value_bytes_max: u64) -> usize {
+    let size = entry.header.content.size();
+    let is_sent = !entry.is_touch && size <= value_bytes_max;
+    wire::record_bytes(entry.key.as_bytes().len(), if is_sent { size } else { 0 })
+}
 
 /// The latest of some writes, up to [`LATEST_BYTES`] in all.
 pub(crate) struct LatestWrites<T>(VecDeque<(T, usize)>);

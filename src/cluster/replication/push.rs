@@ -19,7 +19,7 @@ use super::shared::Shared;
 use super::stream::{StreamError, check_values, send};
 use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE};
 use crate::lanes::LANES_PROTOCOL;
-use crate::pacing::LatestWrites;
+use crate::pacing::{LatestWrites, pushed_bytes};
 use crate::peer::{Stream, StreamKind};
 use kvs_core::model::member::StoreSummary;
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
@@ -245,6 +245,7 @@ impl<'a> Pusher<'a> {
         let can_offer = self.connection.link.protocol() >= LANES_PROTOCOL;
         // The next session cannot begin before this one has fetched all its large values.
         let offers_late_writes = can_offer && self.connection.session.try_lock().is_err();
+        let value_bytes_max = self.shared.limits.header_only_bytes_min.saturating_sub(1);
         let mut next = Some(first);
         while let Some(entry) = next {
             if can_offer && is_large(self.shared, &entry) {
@@ -254,7 +255,7 @@ impl<'a> Pusher<'a> {
                 let written_at = entry.header.version.timestamp;
                 let age =
                     *oldest_age.get_or_insert_with(|| self.shared.clock.now().since(written_at));
-                let size = pushed_bytes(self.shared, &entry);
+                let size = pushed_bytes(&entry, value_bytes_max);
                 if age > allowance.age_max {
                     if offers_late_writes {
                         self.queue_offer(&entry);
@@ -310,13 +311,6 @@ pub(super) fn leave_to_session(shared: &Shared, connection: &PeerConnection) {
 /// Whether an entry has a new value that would hold up the writes behind it.
 fn is_large(shared: &Shared, entry: &FeedEntry) -> bool {
     !entry.is_touch && entry.header.content.size() >= shared.limits.header_only_bytes_min
-}
-
-/// Returns how much of a frame a feed entry takes up.
-fn pushed_bytes(shared: &Shared, entry: &FeedEntry) -> usize {
-    let is_sent = !entry.is_touch && !is_large(shared, entry);
-    let size = if is_sent { entry.header.content.size() } else { 0 };
-    wire::record_bytes(entry.key.as_bytes().len(), size)
 }
 
 /// Returns what to push for a feed entry. If the value has to be read from the store, the result may

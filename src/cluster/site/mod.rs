@@ -22,9 +22,8 @@ pub use hub::{
     Forwarded, Health, Hub, HubParts, HubRunner, SiteChange, SiteError, SiteState, SiteView,
     describe_fault,
 };
-use kvs_core::proto::site::{CloseReason, PART_BYTES};
+use kvs_core::proto::site::CloseReason;
 use kvs_core::proto::wire::{self, WireError};
-use kvs_store::feed::FeedEntry;
 use kvs_store::{StorageError, WriteError};
 pub use uplink::{HubStream, Site, SiteParts, SiteRunner, Uplink};
 
@@ -51,13 +50,6 @@ fn heartbeat_interval(is_metered: bool) -> Duration {
 /// How long a connection may be silent.
 fn idle_timeout(is_metered: bool) -> Duration {
     heartbeat_interval(is_metered) + Duration::from_secs(12)
-}
-
-/// Estimates the size of the push of a write. The push of a large value has only its header.
-fn pushed_bytes(FeedEntry { key, header, is_touch, .. }: &FeedEntry) -> usize {
-    let size = header.content.size();
-    let is_sent = !is_touch && size <= PART_BYTES as u64;
-    wire::record_bytes(key.as_bytes().len(), if is_sent { size } else { 0 })
 }
 
 /// Why a connection between a site and its hub has ended.

@@ -12,10 +12,10 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use crate::pacing::LatestWrites;
+use crate::pacing::{LatestWrites, pushed_bytes};
 use crate::peer::Stream;
 use crate::site::queue::KeyQueue;
-use crate::site::{LinkError, PUSH_WAIT, pushed_bytes, receive, send};
+use crate::site::{LinkError, PUSH_WAIT, receive, send};
 use kvs_core::model::{HubAddress, Key};
 use kvs_core::proto::element::ShortId;
 use kvs_core::proto::site::{HubMessage, Offer, PART_BYTES, SiteMessage};
@@ -120,7 +120,7 @@ impl PushQueue {
     pub(super) fn push(&self, entry: &FeedEntry, now: Instant) {
         let mut state = self.state.lock();
         state.drop_backlog(now);
-        state.queued.push(&entry.key, entry.is_touch, pushed_bytes(entry));
+        state.queued.push(&entry.key, entry.is_touch, pushed_bytes(entry, PART_BYTES as u64));
         self.changed.notify_one();
     }
 

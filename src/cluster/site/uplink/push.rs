@@ -7,10 +7,10 @@ use std::convert::Infallible;
 use super::connection::{Connection, Requests, Work};
 use super::pacer::SyncError;
 use crate::lanes::Lane;
-use crate::pacing::LatestWrites;
+use crate::pacing::{LatestWrites, pushed_bytes};
 use crate::peer::printable;
 use crate::site::queue::KeyQueue;
-use crate::site::{LinkError, PUSH_WAIT, chunks, pushed_bytes};
+use crate::site::{LinkError, PUSH_WAIT, chunks};
 use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, Progress, PushResult, SiteRequest};
@@ -80,7 +80,7 @@ pub(super) async fn run_push(
             if entry.cause != Cause::Client {
                 continue;
             }
-            let size = pushed_bytes(&entry);
+            let size = pushed_bytes(&entry, PART_BYTES as u64);
             let is_late = site.clock().now().since(entry.header.version.timestamp) > PUSH_WAIT;
             if !share.may_write(&entry.key) {
                 add_to_backlog(connection, &entry.key);
