@@ -28,6 +28,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{HANDOVER_POLL, LinkError, send};
 use crate::lanes::Lane;
+use crate::pacing::Backoff;
 use crate::peer::{HubDialer, Stream, StreamKind};
 use connection::{Connection, Downloads};
 use kvs_core::model::member::SyncResult;
@@ -193,10 +194,10 @@ impl Site {
 
     /// Waits until the hub has seen these writes and a later session has ended.
     pub async fn await_seen(&self, runs: &[Run]) {
-        let mut pause = Duration::ZERO;
+        let (mut pause, mut backoff) = (Duration::ZERO, Backoff::default());
         while !self.has_seen(runs) {
             sleep(pause).await;
-            pause = (pause * 2).clamp(SEEN_PAUSE_MIN, SEEN_PAUSE_MAX);
+            pause = backoff.next(SEEN_PAUSE_MIN, SEEN_PAUSE_MAX);
             self.state().awaited.extend(runs);
             self.state().awaited.truncate(SITE_RUNS_MAX);
             let _ = self.sync().await;
