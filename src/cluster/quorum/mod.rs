@@ -101,12 +101,6 @@ pub enum QuorumError {
 #[derive(Clone)]
 pub struct Quorum(Arc<QuorumShared>);
 
-impl std::fmt::Debug for Quorum {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Quorum")
-    }
-}
-
 /// What the handles and all tasks share.
 struct QuorumShared {
     store: Store,
