@@ -56,7 +56,6 @@ fn new_socket(address: SocketAddr, kind: Type) -> io::Result<Socket> {
 
 fn bind(socket: &Socket, key: &str, address: SocketAddr) -> io::Result<()> {
     let bound = socket.bind(&address.into());
-    #[cfg(target_os = "linux")]
     if bound.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrNotAvailable) {
         if address.is_ipv4() {
             socket.set_freebind_v4(true)?;

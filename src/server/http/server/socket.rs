@@ -28,7 +28,6 @@ pub(in crate::http) const BYTE_TIME: Duration = Duration::from_millis(1);
 
 /// Limit on unsent data in the kernel. More would delay noticing a stalled client, and less would
 /// slow down a fast one.
-#[cfg(target_os = "linux")]
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
 /// How much a client may have to read before the socket becomes writable again.
 const STEP_BYTES_MAX: u32 = 128 << 10;
@@ -53,15 +52,10 @@ pub(super) const STOP_GRACE: Duration = Duration::from_millis(300);
 pub(super) fn set_socket_options(stream: &TcpStream, pause_max: Duration) {
     // Responses are written in one piece, so Nagle's algorithm would only add latency.
     let _ = stream.set_nodelay(true);
-    #[cfg(target_os = "linux")]
-    {
-        let socket = SockRef::from(stream);
-        let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
-        // Only the kernel can tell when the client stops accepting data.
-        let _ = socket.set_tcp_user_timeout(Some(pause_max));
-    }
-    #[cfg(not(target_os = "linux"))]
-    let _ = pause_max;
+    let socket = SockRef::from(stream);
+    let _ = socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
+    // Only the kernel can tell when the client stops accepting data.
+    let _ = socket.set_tcp_user_timeout(Some(pause_max));
 }
 
 /// A TCP stream that gives up on clients that do not read.
