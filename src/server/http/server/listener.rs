@@ -2,7 +2,6 @@
 //!
 //! The [`Server::serve`] future owns every task, so dropping it aborts them all.
 
-use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,10 +11,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use axum::extract::Request;
+use axum::Router;
 use axum::http::HeaderValue;
 use axum::http::header::{CONNECTION, CONTENT_LENGTH};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::IntoResponse as _;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
@@ -24,7 +23,6 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::either::Either;
 use tokio_util::sync::CancellationToken;
-use tower::Service;
 
 use super::connections::{ConnectionSlot, OpenConnections, TOO_MANY_CONNECTIONS};
 use super::https::Https;
@@ -99,13 +97,9 @@ impl Server {
         }
     }
 
-    /// Passes all requests to `service` until `stop` is cancelled, and then waits up to
+    /// Passes all requests to `router` until `stop` is cancelled, and then waits up to
     /// `limits.shutdown_wait` for those in progress.
-    pub(in crate::http) async fn serve<S>(self, listener: Listener, service: S)
-    where
-        S: Service<Request, Response = Response, Error = Infallible, Future: Send>,
-        S: Clone + Send + Sync + 'static,
-    {
+    pub(in crate::http) async fn serve(self, listener: Listener, router: Router) {
         let server = Arc::new(self);
         let open =
             OpenConnections::new(&server.config, server.clock.clone(), server.metrics.clone());
@@ -113,7 +107,7 @@ impl Server {
         let mut warned_at = None;
         let start = |tasks: &mut JoinSet<()>, (stream, peer): (TcpStream, IpAddr)| {
             if let Some(slot) = open.register(peer) {
-                tasks.spawn(Arc::clone(&server).serve_connection(stream, slot, service.clone()));
+                tasks.spawn(Arc::clone(&server).serve_connection(stream, slot, router.clone()));
             }
         };
         loop {
@@ -170,14 +164,12 @@ impl Server {
         }
     }
 
-    async fn serve_connection<S>(
+    async fn serve_connection(
         self: Arc<Self>,
         stream: TcpStream,
         slot: ConnectionSlot,
-        service: S,
-    ) where
-        S: Service<Request, Response = Response, Error = Infallible> + Clone,
-    {
+        router: Router,
+    ) {
         let limits = &self.config.limits;
         set_socket_options(&stream, limits.request_timeout);
         let (stream, conn) = (Arc::new(stream), &slot.conn);
@@ -200,14 +192,13 @@ impl Server {
         }
         let keep_alive = format!("timeout={}", limits.idle_timeout.as_secs());
         let service = ConnectionService {
-            service,
-            transport: Arc::clone(&io.transport),
-            conn: Arc::clone(conn),
+            router,
+            io: io.clone(),
             keep_alive: keep_alive.try_into().unwrap_or(HeaderValue::from_static("timeout=1")),
             stop,
             upgrade: None.into(),
         };
-        let error = self.serve_requests(io.clone(), &stream, &service).await;
+        let error = self.serve_requests(&stream, &service).await;
         if let Some(Upgrade { on_upgrade, tunnel }) = service.upgrade.into_inner()
             && let Ok(upgraded) = on_upgrade.await
         {
@@ -223,23 +214,20 @@ impl Server {
     }
 
     /// Serves requests until the connection should close. Returns the final error to send, if any.
-    async fn serve_requests<S>(
+    async fn serve_requests(
         &self,
-        io: TrackedStream,
         stream: &TcpStream,
-        service: &ConnectionService<S>,
-    ) -> Option<Error>
-    where
-        S: Service<Request, Response = Response, Error = Infallible> + Clone,
-    {
-        let ConnectionService { conn, stop, .. } = service;
+        service: &ConnectionService,
+    ) -> Option<Error> {
+        let ConnectionService { io, stop, .. } = service;
+        let conn = &io.conn;
         let (idle_max, head_max) = self.read_timeouts(conn);
         let mut serving = pin!(async {
             let http = http1::Builder::new()
                 .max_buf_size(HEAD_BYTES_MAX)
                 // A client may close its sending side and still expect a response.
                 .half_close(true)
-                .serve_connection(TokioIo::new(io), service_fn(|it| service.respond(it)))
+                .serve_connection(TokioIo::new(io.clone()), service_fn(|it| service.respond(it)))
                 .with_upgrades();
             // hyper answers a malformed head itself.
             if http.await.is_err_and(|error| error.is_parse()) {

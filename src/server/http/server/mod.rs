@@ -1,4 +1,4 @@
-//! Connections and TLS for any tower service.
+//! Connections and TLS for the router.
 //!
 //! `axum::serve` has no limits on connections, no timeouts for slow clients, and loses responses
 //! when it closes a connection with unread input.

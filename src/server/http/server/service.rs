@@ -1,9 +1,10 @@
-//! Passes each request to the service, and decides whether the connection stays open afterwards.
+//! Passes each request to the router, and decides whether the connection stays open afterwards.
 
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{CONNECTION, CONTENT_LENGTH, EXPECT};
@@ -13,10 +14,10 @@ use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
-use tower::{Service, ServiceExt as _};
+use tower::ServiceExt as _;
 
-use super::socket::SharedTransport;
-use super::state::{ConnectionState, Phase, TrackedRequest, TrackedResponse};
+use super::socket::{SharedTransport, TrackedStream};
+use super::state::{Phase, TrackedRequest, TrackedResponse};
 use crate::ops::{ClientConnection, Tunnel};
 
 const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
@@ -46,22 +47,21 @@ pub(in crate::http) struct Upgrade {
 }
 
 /// What the requests of one connection share.
-pub(super) struct ConnectionService<S> {
-    pub(super) service: S,
-    pub(super) transport: SharedTransport,
-    pub(super) conn: Arc<ConnectionState>,
+pub(super) struct ConnectionService {
+    pub(super) router: Router,
+    pub(super) io: TrackedStream,
     /// The `Keep-Alive` header that advertises the idle timeout.
     pub(super) keep_alive: HeaderValue,
     pub(super) stop: CancellationToken,
     pub(super) upgrade: Mutex<Option<Upgrade>>,
 }
 
-impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> ConnectionService<S> {
+impl ConnectionService {
     pub(super) async fn respond(
         &self,
         request: Request<Incoming>,
     ) -> Result<Response<TrackedResponse>, Infallible> {
-        let conn = &self.conn;
+        let TrackedStream { transport, conn } = &self.io;
         // Nothing has been read since the last response, so this request did not wait for it.
         let is_pipelined = conn.phase() != Phase::ReadingHead;
         conn.on_request();
@@ -82,10 +82,10 @@ impl<S: Service<Request, Response = Response, Error = Infallible> + Clone> Conne
             address: conn.peer,
             is_surplus: conn.is_surplus,
             is_pipelined,
-            transport: Arc::clone(&self.transport),
+            transport: Arc::clone(transport),
         });
 
-        let mut response = self.service.clone().oneshot(request).await?;
+        let mut response = self.router.clone().oneshot(request).await?;
 
         if response.status() == StatusCode::NOT_MODIFIED {
             // axum adds a length of zero, but on a 304 that would describe the value.
