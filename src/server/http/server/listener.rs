@@ -35,10 +35,6 @@ use super::state::{ConnectionState, Phase, has_pending_input};
 use crate::http::respond::{ProblemResponse, add_common_headers, uuid_header};
 use crate::ops::{Error, Ops};
 use kvs_client::api::code::Code;
-use kvs_core::model::NodeId;
-use kvs_runtime::clock::Clock;
-use kvs_runtime::config::Config;
-use kvs_runtime::telemetry::Metrics;
 
 /// Delay after a failed accept, which usually means the process is out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -77,32 +73,27 @@ impl Listener {
 }
 
 pub(in crate::http) struct Server {
-    config: Arc<Config>,
-    clock: Clock,
-    metrics: Arc<Metrics>,
-    node: NodeId,
+    ops: Arc<Ops>,
     https: Option<Https>,
     stop: CancellationToken,
 }
 
 impl Server {
-    pub(in crate::http) fn new(ops: &Ops, https: Option<Https>, stop: CancellationToken) -> Self {
-        Self {
-            config: Arc::clone(ops.config()),
-            clock: ops.clock().clone(),
-            metrics: Arc::clone(ops.metrics()),
-            node: ops.node_id(),
-            https,
-            stop,
-        }
+    pub(in crate::http) fn new(
+        ops: &Arc<Ops>,
+        https: Option<Https>,
+        stop: CancellationToken,
+    ) -> Self {
+        Self { ops: Arc::clone(ops), https, stop }
     }
 
     /// Passes all requests to `router` until `stop` is cancelled, and then waits up to
     /// `limits.shutdown_wait` for those in progress.
     pub(in crate::http) async fn serve(self, listener: Listener, router: Router) {
         let server = Arc::new(self);
+        let ops = &server.ops;
         let open =
-            OpenConnections::new(&server.config, server.clock.clone(), server.metrics.clone());
+            OpenConnections::new(ops.config(), ops.clock().clone(), Arc::clone(ops.metrics()));
         let mut tasks = JoinSet::new();
         let mut warned_at = None;
         let start = |tasks: &mut JoinSet<()>, (stream, peer): (TcpStream, IpAddr)| {
@@ -132,7 +123,7 @@ impl Server {
         let _ = timeout(STOP_GRACE, queued).await;
         drop(listener);
         let finished = async { while tasks.join_next().await.is_some() {} };
-        if timeout(server.config.limits.shutdown_wait, finished).await.is_err() {
+        if timeout(ops.config().limits.shutdown_wait, finished).await.is_err() {
             tracing::warn!(
                 open = tasks.len(),
                 "closing connections whose requests took longer than limits.shutdown_wait"
@@ -153,7 +144,7 @@ impl Server {
                 Ok(accepted) => return accepted,
                 Err(error) => error,
             };
-            let now = self.clock.instant();
+            let now = self.ops.clock().instant();
             if warned_at.is_none_or(|warned| now - warned >= ACCEPT_WARNING_EVERY) {
                 *warned_at = Some(now);
                 tracing::warn!(%error, "cannot accept connections; closing idle ones and retrying");
@@ -170,7 +161,7 @@ impl Server {
         slot: ConnectionSlot,
         router: Router,
     ) {
-        let limits = &self.config.limits;
+        let limits = &self.ops.config().limits;
         set_socket_options(&stream, limits.request_timeout);
         let (stream, conn) = (Arc::new(stream), &slot.conn);
         // Checking a token takes its lock, so each connection gets its own.
@@ -231,7 +222,7 @@ impl Server {
                 .with_upgrades();
             // hyper answers a malformed head itself.
             if http.await.is_err_and(|error| error.is_parse()) {
-                self.metrics.http_bad_connections.inc();
+                self.ops.metrics().http_bad_connections.inc();
                 conn.abandon_input();
             }
         });
@@ -273,7 +264,7 @@ impl Server {
         }
         if let Some(error) = error {
             if matches!(error.code, Code::BadRequest | Code::RequestTimeout) {
-                self.metrics.http_bad_connections.inc();
+                self.ops.metrics().http_bad_connections.inc();
             }
             io.conn.abandon_input();
             write_final_response(&mut io, &self.raw_response(error)).await;
@@ -282,7 +273,7 @@ impl Server {
         shutdown_tls(transport).await;
         // Closing with unread input resets the connection, which discards responses in transit. A
         // client that was active until the node stopped may well be sending more.
-        let was_active = self.clock.instant() - conn.status().since < STOP_GRACE;
+        let was_active = self.ops.clock().instant() - conn.status().since < STOP_GRACE;
         let drain = if self.stop.is_cancelled() && (was_active || has_pending_input(stream)) {
             Some(BRIEF_DRAIN)
         } else if conn.has_unread_input() {
@@ -300,8 +291,8 @@ impl Server {
         let (mut head, _) = rejection.into_response().into_parts();
         head.headers.insert(CONTENT_LENGTH, body.len().into());
         head.headers.insert(CONNECTION, CLOSE);
-        let id = uuid_header(self.clock.uuid());
-        add_common_headers(&mut head.headers, uuid_header(self.node.uuid()), id);
+        let id = uuid_header(self.ops.clock().uuid());
+        add_common_headers(&mut head.headers, uuid_header(self.ops.node_id().uuid()), id);
         let mut bytes = format!("HTTP/1.1 {}\r\n", head.status).into_bytes();
         for (name, value) in &head.headers {
             bytes.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
@@ -311,8 +302,8 @@ impl Server {
 
     /// Returns the idle timeout and the timeout for a request head.
     fn read_timeouts(&self, conn: &ConnectionState) -> (Duration, Duration) {
-        let idle = self.config.limits.idle_timeout + IDLE_GRACE;
-        let head = self.config.limits.request_timeout;
+        let idle = self.ops.config().limits.idle_timeout + IDLE_GRACE;
+        let head = self.ops.config().limits.request_timeout;
         if conn.is_surplus { (SURPLUS_TIMEOUT, head.min(SURPLUS_TIMEOUT)) } else { (idle, head) }
     }
 }
