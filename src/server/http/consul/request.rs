@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::FromRequestParts;
+use axum::http::Uri;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Uri};
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer as _};
 use serde_json::value::RawValue;
@@ -32,8 +32,6 @@ impl FromRequestParts<Arc<Ops>> for ConsulRequest {
     type Rejection = ConsulError;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, ConsulError> {
-        let token =
-            if ops.gate().requires_tokens() { token(&parts.headers, &parts.uri)? } else { None };
         let client = Self { caller: authenticate_with(ops, parts, token)?, uri: parts.uri.clone() };
         match client.text("dc")?.as_deref() {
             None | Some("" | DATACENTER) => Ok(client),
@@ -43,15 +41,13 @@ impl FromRequestParts<Arc<Ops>> for ConsulRequest {
 }
 
 /// Finds the token in any of the three places that Consul's clients use.
-pub(in crate::http) fn token<'a>(
-    headers: &'a HeaderMap,
-    uri: &'a Uri,
-) -> Result<Option<&'a str>, Error> {
+pub(in crate::http) fn token(parts: &Parts) -> Result<Option<&str>, Error> {
+    let Parts { headers, uri, .. } = parts;
     // A token has no characters that need escaping.
     let in_header = headers.get("x-consul-token").map(|value| value.to_str().unwrap_or("?"));
     let given =
         [parameter(uri, "token"), in_header].into_iter().flatten().find(|it| !it.is_empty());
-    given.map_or_else(|| bearer_token(headers), |token| Ok(Some(token)))
+    given.map_or_else(|| bearer_token(parts), |token| Ok(Some(token)))
 }
 
 /// Returns the first value of a query parameter, still escaped.

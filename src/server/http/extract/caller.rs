@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use axum::extract::FromRequestParts;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use axum::http::{Extensions, HeaderMap, HeaderName, Method};
+use axum::http::{HeaderMap, HeaderName};
 
 use super::query::find_wait;
 use crate::http::respond::{KVS_SEEN, method_name};
@@ -28,9 +28,7 @@ impl FromRequestParts<Arc<Ops>> for Caller {
 
 /// Identifies the caller, and waits for the writes in its `Kvs-Seen`.
 pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Error> {
-    // Without authentication, the header may be meant for a proxy.
-    let token = if ops.gate().requires_tokens() { bearer_token(&parts.headers)? } else { None };
-    let caller = authenticate_with(ops, parts, token)?;
+    let caller = authenticate_with(ops, parts, bearer_token)?;
     if parts.headers.contains_key(KVS_SEEN) {
         let lines = parts.headers.get_all(KVS_SEEN).iter();
         let tokens = lines.flat_map(|line| line.to_str().unwrap_or("?").split(','));
@@ -41,12 +39,15 @@ pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Err
     Ok(caller)
 }
 
+/// Identifies the caller. `find_token` knows where the API in question has its token.
 pub(in crate::http) fn authenticate_with(
     ops: &Ops,
     parts: &Parts,
-    token: Option<&str>,
+    find_token: fn(&Parts) -> Result<Option<&str>, Error>,
 ) -> Result<Caller, Error> {
-    let author = author(ops, &parts.method, &parts.headers, &parts.extensions);
+    // Without authentication, the token may be meant for a proxy.
+    let token = if ops.gate().requires_tokens() { find_token(parts)? } else { None };
+    let author = author(ops, parts);
     if let Some(Forwarder { caller, .. }) = parts.extensions.get() {
         return Ok(ops.gate().with_author(caller.clone(), author));
     }
@@ -71,9 +72,7 @@ impl FromRequestParts<Arc<Ops>> for Anyone {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        ops.gate().admit_anonymous(
-            author(ops, &parts.method, &parts.headers, &parts.extensions).address,
-        )?;
+        ops.gate().admit_anonymous(author(ops, parts).address)?;
         Ok(Self)
     }
 }
@@ -94,12 +93,8 @@ pub(in crate::http) struct OnSocket;
 pub(in crate::http) struct RouteName(pub(in crate::http) &'static str);
 
 /// Describes the sender of a request, as far as that is possible without a token.
-pub(in crate::http) fn author(
-    ops: &Ops,
-    method: &Method,
-    headers: &HeaderMap,
-    extensions: &Extensions,
-) -> Author {
+pub(in crate::http) fn author(ops: &Ops, parts: &Parts) -> Author {
+    let Parts { method, headers, extensions, .. } = parts;
     let proxies = &ops.config().http.trusted_proxies;
     let client = extensions.get::<ConnectionInfo>();
     let address = client.map(|client| client_address(client.address, headers, proxies));
@@ -114,8 +109,8 @@ pub(in crate::http) fn author(
 }
 
 /// Extracts the bearer token, if any (RFC 6750, section 2.1).
-pub(in crate::http) fn bearer_token(headers: &HeaderMap) -> Result<Option<&str>, Error> {
-    let mut values = headers.get_all(AUTHORIZATION).iter();
+pub(in crate::http) fn bearer_token(parts: &Parts) -> Result<Option<&str>, Error> {
+    let mut values = parts.headers.get_all(AUTHORIZATION).iter();
     let Some(value) = values.next() else { return Ok(None) };
     if let Some((scheme, token)) = value.to_str().unwrap_or_default().split_once(' ')
         && scheme.eq_ignore_ascii_case("bearer")

@@ -43,12 +43,7 @@ async fn read_and_send(
 ) -> Result<Response, Error> {
     let (mut parts, body) = request.into_parts();
     let caller = if consul::is_consul_path(&parts.uri) {
-        let token = if ops.gate().requires_tokens() {
-            consul::token(&parts.headers, &parts.uri)?
-        } else {
-            None
-        };
-        authenticate_with(ops, &parts, token)?
+        authenticate_with(ops, &parts, consul::token)?
     } else {
         Caller::from_request_parts(&mut parts, ops).await?
     };

@@ -21,7 +21,6 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse as _, Response};
 use futures_util::FutureExt as _;
@@ -47,10 +46,10 @@ struct Steps {
     guard: Guard,
 }
 
-async fn run(State(steps): State<Arc<Steps>>, mut request: Request, next: Next) -> Response {
-    let observation = steps.observer.begin(&mut request);
-    let cors = steps.guard.origins.cors_headers(request.headers());
+async fn run(State(steps): State<Arc<Steps>>, request: Request, next: Next) -> Response {
     let (mut parts, body) = request.into_parts();
+    let observation = steps.observer.begin(&mut parts);
+    let cors = steps.guard.origins.cors_headers(&parts.headers);
     let (is_read, is_consul) = (parts.method.is_safe(), consul::is_consul_path(&parts.uri));
     let result = match steps.guard.intercept(&parts).await {
         Ok(None) => {
@@ -109,7 +108,7 @@ impl Guard {
 
     /// Whether a request under overload comes from a sender that has had its share.
     fn is_flood(&self, request: &Parts) -> bool {
-        let Parts { method, uri, headers, extensions, .. } = request;
+        let Parts { uri, extensions, .. } = request;
         let is_pipelined =
             extensions.get().is_some_and(|client: &ConnectionInfo| client.is_pipelined);
         // Operators need these to diagnose an overload, but no probe pipelines its requests.
@@ -118,18 +117,14 @@ impl Guard {
         }
         // Behind a proxy or on loopback, many clients have one address. So senders are told apart by
         // all that is known without checking a signature.
-        let address = author(&self.ops, method, headers, extensions).address.map(client_network);
+        let address = author(&self.ops, request).address.map(client_network);
         let route = extensions.get().map(MatchedPath::as_str);
-        self.load.exceeds_share((address, sent_token(headers, uri), route, is_pipelined))
+        self.load.exceeds_share((address, sent_token(request), route, is_pipelined))
     }
 }
 
 /// Returns the token that a request has in any place that its API accepts.
-fn sent_token<'a>(headers: &'a HeaderMap, uri: &'a Uri) -> Option<&'a str> {
-    let token = if consul::is_consul_path(uri) {
-        consul::token(headers, uri)
-    } else {
-        bearer_token(headers)
-    };
-    token.ok().flatten()
+fn sent_token(request: &Parts) -> Option<&str> {
+    let find = if consul::is_consul_path(&request.uri) { consul::token } else { bearer_token };
+    find(request).ok().flatten()
 }

@@ -5,7 +5,8 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use axum::extract::{MatchedPath, Request};
+use axum::extract::MatchedPath;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method};
 use axum::response::Response;
 use tokio::time::Instant;
@@ -44,24 +45,23 @@ impl Observer {
         Self { node, metrics: RequestMetrics::new(ops.metrics()), ops }
     }
 
-    pub(super) fn begin(&self, request: &mut Request) -> Observation {
+    pub(super) fn begin(&self, request: &mut Parts) -> Observation {
         let ops = &self.ops;
-        let matched = request.extensions().get::<MatchedPath>();
+        let matched = request.extensions.get::<MatchedPath>();
         let route = matched.and_then(|matched| label_index(matched.as_str()));
         let mut sender = None;
         if ops.gate().is_audited() {
-            request.extensions_mut().insert(RouteName(route_label(route)));
-            let author = author(ops, request.method(), request.headers(), request.extensions());
-            let token = sent_token(request.headers(), request.uri()).map(str::to_owned);
-            sender = Some(Box::new((author, token)));
+            request.extensions.insert(RouteName(route_label(route)));
+            let token = sent_token(request).map(str::to_owned);
+            sender = Some(Box::new((author(ops, request), token)));
         }
         let needs_path = ops.gate().is_audited() || tracing::enabled!(tracing::Level::DEBUG);
         Observation {
             began: ops.clock().instant(),
-            id: request_id(request.headers(), ops.clock()),
-            method: request.method().clone(),
+            id: request_id(&request.headers, ops.clock()),
+            method: request.method.clone(),
             route,
-            path: if needs_path { request.uri().path().to_owned() } else { String::new() },
+            path: if needs_path { request.uri.path().to_owned() } else { String::new() },
             sender,
         }
     }

@@ -26,14 +26,15 @@ const BUSY: Error = Error::fixed(Code::Overloaded, "too many sites are connectin
 pub(in crate::http) async fn open(
     State(ops): State<Arc<Ops>>,
     _: Params<NoParams>,
-    Parts { method, headers, mut extensions, .. }: Parts,
+    mut parts: Parts,
 ) -> Result<Response, Error> {
+    let headers = &parts.headers;
     let upgrade =
         headers.get(UPGRADE).filter(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
     let key = upgrade.and(headers.get(SEC_WEBSOCKET_KEY)).ok_or_else(|| Error::bad(NO_UPGRADE))?;
-    let on_upgrade = extensions.remove().ok_or_else(|| Error::bad(NO_UPGRADE))?;
+    let on_upgrade = parts.extensions.remove().ok_or_else(|| Error::bad(NO_UPGRADE))?;
     let listener = ops.site_listener().ok_or_else(|| Error::bad(NO_HUB))?;
-    let address = author(&ops, &method, &headers, &extensions).address;
+    let address = author(&ops, &parts).address;
     let tunnel =
         listener.reserve_tunnel(address.unwrap_or(Ipv4Addr::UNSPECIFIED.into())).ok_or(BUSY)?;
     let accept = websocket_accept(key.as_bytes());
