@@ -107,13 +107,21 @@ impl WriteHeaders {
     }
 }
 
+/// Returns a header's value, failing if the header is repeated.
+pub(in crate::http) fn only_value<'a>(
+    headers: &'a HeaderMap,
+    name: &HeaderName,
+) -> Result<Option<&'a HeaderValue>, ()> {
+    let mut values = headers.get_all(name).iter();
+    let first = values.next();
+    if values.next().is_some() { Err(()) } else { Ok(first) }
+}
+
 /// Parses `Idempotency-Key`. The double quotes from the IETF draft are optional.
 fn idempotency_key(headers: &HeaderMap) -> Result<Option<Uuid>, Error> {
-    let mut values = headers.get_all(IDEMPOTENCY_KEY).iter();
-    let Some(value) = values.next() else { return Ok(None) };
-    if values.next().is_some() {
-        return Err(Error::bad("Idempotency-Key must not be sent more than once"));
-    }
+    let value = only_value(headers, &IDEMPOTENCY_KEY)
+        .map_err(|()| Error::bad("Idempotency-Key must not be sent more than once"))?;
+    let Some(value) = value else { return Ok(None) };
     let text = value.to_str().unwrap_or_default();
     let bare = text.strip_prefix('"').and_then(|text| text.strip_suffix('"')).unwrap_or(text);
     parse_uuid(bare).map(Some).ok_or_else(|| {
@@ -122,10 +130,9 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<Uuid>, Error> {
 }
 
 fn is_retry(headers: &HeaderMap) -> Result<bool, Error> {
-    let mut values = headers.get_all(KVS_RETRY).iter().map(HeaderValue::as_bytes);
-    match (values.next(), values.next()) {
-        (None | Some(b"false"), None) => Ok(false),
-        (Some(b"true"), None) => Ok(true),
+    match only_value(headers, &KVS_RETRY).map(|value| value.map(HeaderValue::as_bytes)) {
+        Ok(None | Some(b"false")) => Ok(false),
+        Ok(Some(b"true")) => Ok(true),
         _ => Err(Error::bad("Kvs-Retry must be `true` or `false`, and be sent at most once")),
     }
 }
@@ -160,11 +167,9 @@ pub(super) fn check_encoding(headers: &HeaderMap) -> Result<(), Error> {
 
 /// Returns the `Content-Type`, defaulting to `application/octet-stream`.
 pub(super) fn content_type(headers: &HeaderMap) -> Result<ContentType, Error> {
-    let mut values = headers.get_all(CONTENT_TYPE).iter();
-    let Some(value) = values.next() else { return Ok(ContentType::octet_stream()) };
-    if values.next().is_some() {
-        return Err(Error::bad("Content-Type must not be sent more than once"));
-    }
+    let value = only_value(headers, &CONTENT_TYPE)
+        .map_err(|()| Error::bad("Content-Type must not be sent more than once"))?;
+    let Some(value) = value else { return Ok(ContentType::octet_stream()) };
     parse_content_type(value.to_str().unwrap_or_default())
 }
 

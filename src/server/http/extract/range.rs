@@ -10,6 +10,7 @@ use axum::http::header::{IF_RANGE, RANGE};
 use axum::http::{HeaderMap, HeaderValue};
 use uuid::Uuid;
 
+use super::headers::only_value;
 use crate::http::respond::etag;
 use crate::ops::Error;
 use kvs_client::api::code::Code;
@@ -21,8 +22,7 @@ pub(in crate::http) fn byte_range(
     size: usize,
     version: Uuid,
 ) -> Result<Option<Range<usize>>, Error> {
-    let mut given = headers.get_all(RANGE).iter();
-    let (Some(range), None) = (given.next(), given.next()) else { return Ok(None) };
+    let Ok(Some(range)) = only_value(headers, &RANGE) else { return Ok(None) };
     if size == 0 || !if_range_matches(headers, &etag(version)) {
         return Ok(None);
     }
@@ -38,12 +38,7 @@ pub(in crate::http) fn byte_range(
 /// Whether `If-Range` is absent or matches `tag`. Weak tags and dates never match, because they
 /// could let a client combine parts of different values.
 fn if_range_matches(headers: &HeaderMap, tag: &HeaderValue) -> bool {
-    let mut given = headers.get_all(IF_RANGE).iter();
-    match (given.next(), given.next()) {
-        (None, _) => true,
-        (Some(value), None) => value == tag,
-        (Some(_), Some(_)) => false,
-    }
+    only_value(headers, &IF_RANGE).is_ok_and(|given| given.is_none_or(|value| value == tag))
 }
 
 /// Parses a single byte range and clamps its end to `size`.

@@ -16,6 +16,7 @@ use axum::http::request::Parts;
 use axum::http::{Method, StatusCode, Version};
 use axum::response::Response;
 
+use crate::http::extract::only_value;
 use crate::ops::Error;
 use kvs_client::api::code::Code;
 use kvs_runtime::config::Config;
@@ -177,16 +178,6 @@ impl OriginPolicy {
 /// Whether this is a health check, which any host may send and which is never shed.
 pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/health/")
-}
-
-/// Returns a header's value, failing if the header is repeated.
-fn only_value<'a>(
-    headers: &'a HeaderMap,
-    name: &HeaderName,
-) -> Result<Option<&'a HeaderValue>, ()> {
-    let mut values = headers.get_all(name).iter();
-    let first = values.next();
-    if values.next().is_some() { Err(()) } else { Ok(first) }
 }
 
 /// Returns the parsed and raw host, or `None` if an HTTP/1.0 request has none. An empty host is
