@@ -213,9 +213,9 @@ fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
     known.contains_key(&name).then_some(name)
 }
 
-/// If `name` looks like a typo, returns the variable that was probably intended.
+/// If `name`, which is no setting, looks like a typo, returns the variable that was probably meant.
 fn suggest_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
-    if OTHER_VARIABLES.contains(&name) || env_key(name, known).is_some() {
+    if OTHER_VARIABLES.contains(&name) {
         return None;
     }
     let plain = |text: &str| text.to_ascii_lowercase().replace(['.', '_', '-'], "");

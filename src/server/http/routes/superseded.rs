@@ -16,7 +16,6 @@ use kvs_client::api::request::parse_uuid;
 use kvs_client::api::schema::ReportCursorSchema;
 use kvs_client::api::{Erased, SupersededBody, SupersededItem};
 use kvs_core::model::Key;
-use kvs_store::feed::FeedPosition;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -51,10 +50,6 @@ pub(in crate::http) async fn list(
 fn describe(report: &LossReport, form: ContentForm) -> SupersededItem<'_> {
     let item = envelope::superseded(&report.writes, form);
     SupersededItem { site: report.site.clone(), unverified: report.is_unverified, ..item }
-}
-
-pub(super) fn parse_position(text: &str) -> Result<FeedPosition, Error> {
-    FeedPosition::parse(text).ok_or(Error::BAD_CURSOR)
 }
 
 #[derive(Default, Deserialize, JsonSchema)]

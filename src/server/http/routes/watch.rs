@@ -17,7 +17,6 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::superseded::parse_position;
 use crate::envelope::{self, ContentForm::Readable};
 use crate::http::extract::{Params, ReadPrefix};
 use crate::http::respond::{self, EVENT_STREAM};
@@ -48,10 +47,11 @@ pub(in crate::http) async fn watch(
     Params(query): Params<WatchQuery>,
     headers: HeaderMap,
 ) -> Result<Response, Error> {
-    let mut since = query.since.as_deref().map(parse_position).transpose()?;
+    let parse = |text: &str| FeedPosition::parse(text).ok_or(Error::BAD_CURSOR);
+    let mut since = query.since.as_deref().map(parse).transpose()?;
     // A browser cannot change the id that it sends, so an invalid one must not be an error.
     if let Some(id) = headers.get("last-event-id").filter(|id| !id.is_empty()) {
-        since = Some(parse_position(id.to_str().unwrap_or_default()).unwrap_or(NOWHERE));
+        since = Some(FeedPosition::parse(id.to_str().unwrap_or_default()).unwrap_or(NOWHERE));
     }
     let with_values = query.values.unwrap_or(true);
     let options = WatchOptions { prefix, since, with_values, is_mirror: query.mirror, render };
