@@ -93,11 +93,11 @@ pub(crate) fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
         Some(file) => Some(read_or_create_secret(file)?.cluster_id()),
         None => None,
     };
-    let counter = Counter::of("copied", "MB");
+    let counter = Counter::new("copied", "MB");
     let restored = restore_all(backup_dir, data_dir, cluster, &Clock::system(), &mut |bytes| {
         counter.set(bytes / 1_000_000);
     });
-    counter.end();
+    drop(counter);
     let backup = restored.map_err(CliError::usage)?;
     let dir = data_dir.display().to_string();
     let keys = backup.keys;

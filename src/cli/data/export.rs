@@ -107,7 +107,7 @@ pub(crate) fn export_dir(
         }
         damage.values.retain(|key| missing.contains(key));
     }
-    counter.end();
+    drop(counter);
     match read {
         Ok(damage) => problems.extend(damage.parts().map(|part| format!("cannot read {part}"))),
         Err(error) => problems.push(error.to_string()),

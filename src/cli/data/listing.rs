@@ -234,7 +234,7 @@ async fn copy_export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> 
         }
         counter.set(records);
     }
-    counter.end();
+    drop(counter);
     out.flush()?;
     let reason = match end {
         Some(items) if items == records && line.is_empty() => return Ok(()),

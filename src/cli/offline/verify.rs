@@ -33,7 +33,7 @@ pub(crate) fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<
     let engine = open(data_dir, "verify")?;
     check_manifest(data_dir)
         .map_err(|error| CliError::Failed { code: "disagrees", message: error.to_string() })?;
-    let counter = Counter::of("verified", "entries");
+    let counter = Counter::new("verified", "entries");
     let mut printed = Ok(());
     let verified =
         verify_all(&engine, keys.as_ref(), &|entries| counter.set(entries), &mut |found| {
@@ -41,7 +41,7 @@ pub(crate) fn verify(data_dir: &Path, key_file: Option<&Path>, out: &mut Output<
                 printed = counter.suspended(|| print_disagreement(&found, out));
             }
         });
-    counter.end();
+    drop(counter);
     printed?;
     let verified = verified.map_err(CliError::usage)?;
     print_summary(&verified, out)?;

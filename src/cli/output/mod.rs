@@ -369,17 +369,12 @@ pub(crate) fn format_size(bytes: u64) -> String {
     if unit == "B" { format!("{whole} B") } else { format!("{whole}.{tenths} {unit}") }
 }
 
-/// A progress counter on standard error.
+/// A progress counter on standard error. Dropping it removes it from the screen.
 pub(crate) struct Counter(ProgressBar);
 
 impl Counter {
     /// Creates a counter that displays e.g. "imported 812 records".
-    pub(crate) fn new(done: &'static str) -> Self {
-        Self::of(done, "records")
-    }
-
-    /// Like [`Self::new`], but with a custom unit.
-    pub(crate) fn of(done: &'static str, noun: &'static str) -> Self {
+    pub(crate) fn new(done: &'static str, noun: &'static str) -> Self {
         // indicatif hides it unless standard error is a terminal.
         let bar = ProgressBar::no_length();
         let template = format!("{done} {{human_pos}} {noun} ({{rate}}/s)");
@@ -393,9 +388,13 @@ impl Counter {
         Self(bar)
     }
 
-    /// Like [`Self::new`], but hidden if the results are also being printed to the terminal.
+    /// Creates a counter of records, which is hidden if they are also being printed to the terminal.
     pub(crate) fn unless_printing(done: &'static str) -> Self {
-        if stdout().is_terminal() { Self(ProgressBar::hidden()) } else { Self::new(done) }
+        if stdout().is_terminal() {
+            Self(ProgressBar::hidden())
+        } else {
+            Self::new(done, "records")
+        }
     }
 
     pub(crate) fn set(&self, records: u64) {
@@ -405,11 +404,6 @@ impl Counter {
     /// Hides the counter while `print` runs.
     pub(crate) fn suspended<T>(&self, print: impl FnOnce() -> T) -> T {
         self.0.suspend(print)
-    }
-
-    /// Removes the counter from the screen.
-    pub(crate) fn end(&self) {
-        self.0.finish_and_clear();
     }
 }
 

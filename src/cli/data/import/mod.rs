@@ -244,7 +244,7 @@ async fn store_all(
     mut found: mpsc::Receiver<SourceEvent>,
 ) -> ImportTally {
     let mut tally = ImportTally::default();
-    let counter = Counter::new("processed");
+    let counter = Counter::new("processed", "records");
     let mut writes = FuturesUnordered::new();
     // The key and value size of each write in flight.
     let mut in_flight = BTreeMap::new();
