@@ -1,6 +1,9 @@
-//! Formats counts and times for messages, and parses durations.
+//! Formats counts, times and names for messages, and parses durations.
 
 use std::time::Duration;
+
+use serde::Serialize;
+use serde_json::json;
 
 use kvs_core::model::Timestamp;
 use kvs_core::model::duration::{self, DURATION_MAX};
@@ -8,6 +11,11 @@ use kvs_core::model::duration::{self, DURATION_MAX};
 /// Formats a count with a noun, e.g. `1 record` or `2 records`.
 pub(crate) fn count(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
+}
+
+/// Returns the name that the API has for a variant of a plain enum, e.g. `read_only`.
+pub(crate) fn api_name(variant: impl Serialize) -> String {
+    json!(variant).as_str().unwrap_or_default().to_owned()
 }
 
 /// Formats a duration, e.g. `7 ms` or `1.25 s`.

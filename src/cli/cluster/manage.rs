@@ -13,13 +13,12 @@ use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::envelope::{or_dash, short_time};
 use crate::output::{Grid, Output, format_size, printable, short_id};
-use crate::words::{count, format_duration};
+use crate::words::{api_name, count, format_duration};
 use kvs_client::api::request::LeaveBody;
 use kvs_client::api::{self, Cluster, MemberBody, Sessions};
 use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
 use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE};
 use kvs_core::model::{MemberState, Timestamp};
-use kvs_store::NodeMode;
 
 /// Enough digits to tell two fingerprints apart.
 const FINGERPRINT_CHARS_MAX: usize = 12;
@@ -34,13 +33,6 @@ const STATES: [(MemberState, &str); 4] = [
 
 fn state_name(member: &MemberBody) -> &'static str {
     STATES.iter().find(|(state, _)| *state == member.state).map_or("", |(_, name)| name)
-}
-
-fn mode_name(mode: NodeMode) -> &'static str {
-    match mode {
-        NodeMode::Normal => "normal",
-        NodeMode::ReadOnly => "read_only",
-    }
 }
 
 fn peers(cluster: &Cluster) -> impl Iterator<Item = &MemberBody> {
@@ -142,7 +134,7 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
     if !node.syncing && node.clock_error.is_none() {
         lines.push(("not ready", node.unready.clone().unwrap_or_default()));
     }
-    lines.push(("mode", mode_name(node.mode).to_owned()));
+    lines.push(("mode", api_name(node.mode)));
     let mut storage = Vec::new();
     storage.extend(node.storage.used_bytes.map(|bytes| format_size(bytes) + " used"));
     storage.extend(node.storage.free_bytes.map(|bytes| format_size(bytes) + " free"));
@@ -438,7 +430,7 @@ pub(crate) async fn mode(client: &Client, new: Option<&str>, out: &mut Output<'_
     };
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
     let api::Mode { mode } = client.parse(&body)?;
-    out.json_or_text(&body, mode_name(mode))
+    out.json_or_text(&body, &api_name(mode))
 }
 
 pub(crate) async fn leave(

@@ -7,6 +7,7 @@ use serde_json::json;
 use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
 use crate::error::Result;
 use crate::output::{Grid, Output, printable};
+use crate::words::api_name;
 use kvs_client::api::request::QuorumBody;
 use kvs_client::api::{QuorumStatus, VoterState};
 
@@ -88,15 +89,7 @@ pub(crate) async fn quorum(
     if out.is_json() {
         return out.json(&body);
     }
-    let rows = status.voters.iter().map(|voter| {
-        let state = match voter.state {
-            VoterState::Voting => "voting",
-            VoterState::Fetching => "fetching",
-            VoterState::Unfit => "unfit",
-            VoterState::Absent => "absent",
-        };
-        vec![printable(&voter.name), state.to_owned()]
-    });
+    let rows = status.voters.iter().map(|it| vec![printable(&it.name), api_name(it.state)]);
     out.table(&mut Grid::new(&["VOTER", "STATE"]), &rows.collect::<Vec<_>>())?;
     let QuorumStatus { generation, epoch, .. } = status;
     let verdict = availability_label(&status);
