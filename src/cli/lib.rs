@@ -366,12 +366,13 @@ pub fn main() -> ExitCode {
             }
             run(arguments)
         }
-        Err(error) => print_usage(&hints::with_hint(error)),
+        Err(error) => print_usage(&hints::with_hint(error)).into(),
     }
 }
 
-/// Prints a usage error, or the help text, which clap also returns as an error.
-fn print_usage(error: &clap::Error) -> ExitCode {
+/// Prints a usage error, or the help text, which clap also returns as an error. Returns the exit
+/// status.
+fn print_usage(error: &clap::Error) -> u8 {
     let json = error.use_stderr() && hints::asks_for_json(std::env::args_os());
     if json {
         let text = error.to_string();
@@ -381,7 +382,7 @@ fn print_usage(error: &clap::Error) -> ExitCode {
         // The reader may have closed the pipe.
         let _ = error.print();
     }
-    ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
+    u8::try_from(error.exit_code()).unwrap_or(2)
 }
 
 /// Runs the command, reports a failure on standard error, and returns the exit status.

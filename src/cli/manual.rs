@@ -23,8 +23,7 @@ pub(crate) fn help(topic: Vec<String>, out: &mut Output<'_>) -> Result {
     }
     let words = ["kvs".to_owned()].into_iter().chain(topic).chain(["--help".to_owned()]);
     let Err(explained) = command_with_sections().try_get_matches_from(words) else { return Ok(()) };
-    let status = u8::try_from(explained.exit_code()).unwrap_or(2);
-    print_usage(&hints::with_hint(explained));
+    let status = print_usage(&hints::with_hint(explained));
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 

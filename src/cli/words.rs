@@ -27,6 +27,11 @@ pub(crate) fn format_duration(span: Duration) -> String {
     }
 }
 
+/// Formats seconds since the Unix epoch as an RFC 3339 time.
+pub(crate) fn format_unix_time(seconds: u64) -> String {
+    Timestamp::saturating(seconds.saturating_mul(1_000_000)).rfc3339()
+}
+
 /// Rewrites an RFC 3339 time as e.g. `22 s ago` or `in 5 min`. Returns `None` for other text.
 pub(crate) fn relative_time(text: &str, now: Timestamp) -> Option<String> {
     let then = text.parse::<jiff::Timestamp>().ok()?.as_microsecond();

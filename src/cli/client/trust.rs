@@ -2,19 +2,19 @@
 
 use std::path::Path;
 
-use rustls::pki_types::UnixTime;
 use rustls::{CertificateError as Verdict, Error, InvalidMessage};
 
 use crate::error::CliError;
-use kvs_core::model::Timestamp;
+use crate::words::format_unix_time;
 use kvs_runtime::certificate::files::read_certificates;
+
+const PASS_CA: &str = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
 
 /// Explains why the CAs in `ca`, or else the system's, could not be loaded.
 pub(super) fn ca_load_error(error: &kvs_client::Error, ca: Option<&Path>) -> CliError {
-    let advice = "pass the cluster's `ca.pem` with --ca (or KVS_CA)";
     // This can tell what the file contains instead of a certificate.
-    let fault = ca.and_then(|ca| read_certificates(ca, advice).err());
-    fault.map_or_else(|| CliError::Usage(format!("{error}; {advice}")), CliError::usage)
+    let fault = ca.and_then(|ca| read_certificates(ca, PASS_CA).err());
+    fault.map_or_else(|| CliError::Usage(format!("{error}; {PASS_CA}")), CliError::usage)
 }
 
 /// Explains a TLS failure and how to fix it.
@@ -29,23 +29,17 @@ pub(super) fn explain_tls_error(error: &Error, ca: Option<&Path>) -> String {
     let renew = "issue a new certificate with `kvs cert node`";
     match verdict {
         Verdict::UnknownIssuer | Verdict::BadSignature => match ca {
-            Some(ca) => format!(
-                "its certificate was not signed by any CA in {}; pass the cluster's `ca.pem` with \
-                 --ca (or KVS_CA)",
-                ca.display()
-            ),
-            None => {
-                "its certificate was signed by an unknown CA; pass the cluster's `ca.pem` with \
-                 --ca (or KVS_CA)"
-                    .to_owned()
+            Some(ca) => {
+                format!("its certificate was not signed by any CA in {}; {PASS_CA}", ca.display())
             }
+            None => format!("its certificate was signed by an unknown CA; {PASS_CA}"),
         },
         Verdict::ExpiredContext { not_after, .. } => {
-            format!("its certificate expired at {}; {renew}", format_time(*not_after))
+            format!("its certificate expired at {}; {renew}", format_unix_time(not_after.as_secs()))
         }
         Verdict::NotValidYetContext { not_before, .. } => format!(
             "its certificate is not valid before {}; correct this machine's clock, or {renew}",
-            format_time(*not_before)
+            format_unix_time(not_before.as_secs())
         ),
         Verdict::NotValidForNameContext { expected, presented } => {
             let asked = expected.to_str();
@@ -57,10 +51,6 @@ pub(super) fn explain_tls_error(error: &Error, ca: Option<&Path>) -> String {
         }
         other => format!("its certificate cannot be used ({other}); {renew}"),
     }
-}
-
-fn format_time(time: UnixTime) -> String {
-    Timestamp::saturating(time.as_secs().saturating_mul(1_000_000)).rfc3339()
 }
 
 /// Formats certificate names, which rustls reports as `DnsName("n1")` or `IpAddress(127.0.0.1)`.
@@ -77,6 +67,8 @@ fn bare_name(name: &str) -> String {
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
+
+    use rustls::pki_types::UnixTime;
 
     use super::*;
 

@@ -35,7 +35,7 @@ fn state_name(member: &MemberBody) -> &'static str {
     STATES.iter().find(|(state, _)| *state == member.state).map_or("", |(_, name)| name)
 }
 
-fn peers(cluster: &Cluster) -> impl Iterator<Item = &MemberBody> {
+pub(super) fn peers(cluster: &Cluster) -> impl Iterator<Item = &MemberBody> {
     cluster.members.iter().filter(|member| member.id != cluster.node.member.id)
 }
 

@@ -10,6 +10,7 @@ use reqwest::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use serde::Serialize;
 use serde_json::json;
 
+use super::manage;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
 use crate::notice;
@@ -281,9 +282,9 @@ fn warn_of_patterns(site: &SiteStatus) {
 
 /// Names the members that have not heard of a change, and may have made one of their own.
 async fn warn_of_unreached(client: &Client) {
-    let cluster = client.get("/cluster").await.and_then(|body| client.parse(&body));
-    let Ok(Cluster { node, members, .. }) = cluster else { return };
-    for member in members.iter().filter(|it| !it.connected && it.id != node.member.id) {
+    let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
+    let Ok(cluster) = cluster else { return };
+    for member in manage::peers(&cluster).filter(|it| !it.connected) {
         let name = &member.name;
         notice(&format!(
             "{name} is not connected, and goes by the old settings and join string until it syncs. If \

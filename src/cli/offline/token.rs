@@ -12,11 +12,11 @@ use super::files;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
-use crate::words::parse_duration;
+use crate::words::{format_unix_time, parse_duration};
 use crate::{block_on, notice};
 use kvs_client::api::Revocation;
 use kvs_client::api::request::RevokeBody;
-use kvs_core::model::{Timestamp, duration};
+use kvs_core::model::duration;
 use kvs_runtime::certificate::files::readable_by_others;
 use kvs_runtime::clock::Clock;
 use kvs_server::ops::{Claims, SigningKey, TokenError, TokenScope, read_token, sign_token};
@@ -203,18 +203,15 @@ fn issue(
         scope,
     };
     let token = sign_token(&claims, key);
-    let json = json!({ "token": token, "jti": claims.jti, "expires_at": rfc3339(claims.exp) });
+    let json =
+        json!({ "token": token, "jti": claims.jti, "expires_at": format_unix_time(claims.exp) });
     out.json_or_text(json.to_string(), &token)
-}
-
-fn rfc3339(seconds: u64) -> String {
-    Timestamp::saturating(seconds.saturating_mul(1_000_000)).rfc3339()
 }
 
 fn print_token(token: &str, out: &mut Output<'_>) -> Result {
     let (claims, key) = read_token(token).map_err(CliError::usage)?;
-    let iat = rfc3339(claims.iat);
-    let exp = rfc3339(claims.exp);
+    let iat = format_unix_time(claims.iat);
+    let exp = format_unix_time(claims.exp);
     if out.is_json() {
         let shown = json!({
             "sub": claims.sub, "jti": claims.jti, "scope": claims.scope, "issued_at": iat,

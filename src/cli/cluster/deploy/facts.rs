@@ -168,7 +168,7 @@ impl Site {
 
 impl NodeFacts {
     fn of(cluster: &Cluster) -> Self {
-        let others = || cluster.members.iter().filter(|it| it.id != cluster.node.member.id);
+        let others = || manage::peers(cluster);
         let warnings = manage::warnings(cluster).into_iter().filter(|(_, text)| !text.is_empty());
         Self {
             cluster: cluster.cluster_id,
