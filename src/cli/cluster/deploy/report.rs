@@ -21,6 +21,11 @@ fn row([node, address, service, version, revision, keys, state]: [&str; 7]) -> S
     ))
 }
 
+/// Returns a line that goes below a node's row.
+fn below_row(text: &str) -> Step {
+    Step::Say(format!("{:<12} {text}", ""))
+}
+
 pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
     let mut steps =
         vec![row(["node", "address", "service", "version", "revision", "keys", "state"])];
@@ -37,11 +42,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
             other => {
                 let why = other.and_then(|it| it.as_ref().err()).map_or("", String::as_str);
                 steps.push(row([name, address, "unreached", "-", "-", "-", why]));
-                steps.push(Step::Say(format!(
-                    "{:<12} {}",
-                    "",
-                    checks::missing_node_advice(situation, keys, name)
-                )));
+                steps.push(below_row(&checks::missing_node_advice(situation, keys, name)));
                 troubled.push(name.as_str());
                 continue;
             }
@@ -85,7 +86,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
         steps.push(row([name, address, service, version, &revision, &count, &state]));
         let warnings = facts.node.iter().flat_map(|node| &node.warnings);
         notes.extend(warnings.filter(|it| !is_about_removed_host(it)).cloned());
-        steps.extend(notes.iter().map(|note| Step::Say(format!("{:<12} {note}", ""))));
+        steps.extend(notes.iter().map(|note| below_row(note)));
     }
     steps.extend(
         unfinished_rotation(keys)
@@ -104,7 +105,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
             )
         };
         steps.push(row([name, "-", "-", "-", "-", "-", state]));
-        steps.push(Step::Say(format!("{:<12} {advice}", "")));
+        steps.push(below_row(&advice));
         troubled.push(name);
     }
     if !troubled.is_empty() {

@@ -388,6 +388,12 @@ impl<'a> Planner<'a> {
         self.call_in_parallel(vec![Call::new(&host.node.name, action, text)]);
     }
 
+    /// Has the named hosts do the same thing, all at once.
+    fn call_hosts(&mut self, names: &[String], action: &Action, text: &str) {
+        let calls = names.iter().map(|name| Call::new(name, action.clone(), text));
+        self.call_in_parallel(calls.collect());
+    }
+
     fn call_in_parallel(&mut self, calls: Vec<Call>) {
         if !calls.is_empty() {
             self.steps.push(Step::Together(calls));

@@ -232,9 +232,7 @@ impl<'a> Planner<'a> {
             Err(_) => Some("may then change the voters, depending on which nodes run".to_owned()),
         };
         if let Some(handover) = early {
-            self.call_in_parallel(
-                new.iter().map(|it| Call::new(it, Action::Sync(vec![]), "")).collect(),
-            );
+            self.call_hosts(&new, &Action::Sync(vec![]), "");
             self.call_in_parallel(vec![handover]);
         }
         for host in due {
@@ -245,8 +243,7 @@ impl<'a> Planner<'a> {
             self.change_hosts(|host, _| (host.node.name == call.node).then(|| call.clone()));
         }
         let all = self.host_names(|_| true);
-        let sync = |name: &String| Call::new(name, Action::Sync(all.clone()), "wait until in sync");
-        self.call_in_parallel(all.iter().map(sync).collect());
+        self.call_hosts(&all, &Action::Sync(all.clone()), "wait until in sync");
         self.steps.extend(expected.map(|text| Step::Detail { node: "all".into(), text }));
         self.refresh_facts(&ExtraFacts::Nothing, Command::Conclude);
     }
@@ -301,9 +298,7 @@ impl<'a> Planner<'a> {
             self.save_keys("")?;
         }
         let all = self.host_names(|_| true);
-        self.call_in_parallel(
-            all.iter().map(|name| Call::new(name, Action::CheckHttps, "")).collect(),
-        );
+        self.call_hosts(&all, &Action::CheckHttps, "");
         self.steps.extend(report::unfinished_rotation(&self.keys).map(Step::Warn));
         self.steps.extend(report::ca_warning(&self.keys, self.clock));
         self.finish("all nodes are ready and have converged");
@@ -316,9 +311,7 @@ impl<'a> Planner<'a> {
     fn forget_member(&mut self, member: &str, seconds: u32) {
         let forget = Action::Forget { member: member.to_owned(), seconds };
         let listing = self.host_names(|host| host.lists_member(member));
-        self.call_in_parallel(
-            listing.iter().map(|name| Call::new(name, forget.clone(), "")).collect(),
-        );
+        self.call_hosts(&listing, &forget, "");
     }
 
     /// Returns the latest account of the quorum among the hosts that stay.
