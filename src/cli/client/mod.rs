@@ -19,7 +19,6 @@ use super::output::{self, Output};
 use kvs_client::Error;
 pub(crate) use kvs_client::interactive::Request as NodeRequest;
 use kvs_client::interactive::{self, Failure};
-use kvs_client::transport::Endpoint;
 pub(crate) use kvs_client::transport::{header_text, key_path, prefix_path, query_value};
 use kvs_core::model::ContentType;
 
@@ -58,13 +57,9 @@ impl Client {
         Self { is_pinned, ..self.clone() }
     }
 
-    fn node(&self) -> &Endpoint {
-        self.nodes.node()
-    }
-
     /// The URL of the node in use, without a trailing `/`.
     pub(crate) fn url(&self) -> &str {
-        self.node().url()
+        self.nodes.node().url()
     }
 
     /// Sends a request and waits for the response headers. Any status other than 2xx is an error.
@@ -109,19 +104,19 @@ impl Client {
         response: &mut Response,
         so_far: impl FnOnce() -> String,
     ) -> Result<Option<bytes::Bytes>> {
-        let chunk = self.node().chunk(response, RESPONSE_TIMEOUT).await;
+        let chunk = self.nodes.node().chunk(response, RESPONSE_TIMEOUT).await;
         chunk.map_err(|error| self.explain_after(error, so_far))
     }
 
     pub(crate) async fn read_body(&self, response: Response) -> Result<Vec<u8>> {
         let mut body = Vec::new();
-        let read = self.node().read(response, RESPONSE_TIMEOUT, &mut body).await;
+        let read = self.nodes.node().read(response, RESPONSE_TIMEOUT, &mut body).await;
         read.map_err(|error| self.explain_after(error, || output::format_size(body.len() as u64)))?;
         Ok(body)
     }
 
     pub(crate) fn parse<'a, T: serde::Deserialize<'a>>(&self, body: &'a [u8]) -> Result<T> {
-        self.node().parse(body).map_err(|error| self.explain(error))
+        self.nodes.node().parse(body).map_err(|error| self.explain(error))
     }
 
     /// Like [`Self::read_body`], but for raw values, where truncation would otherwise go unnoticed.

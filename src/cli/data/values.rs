@@ -161,8 +161,8 @@ pub(crate) async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Res
 }
 
 pub(crate) async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
-    if args.keys.is_empty() {
-        return del_prefix(client, args, out).await;
+    if let Some(prefix) = &args.prefix {
+        return del_prefix(client, prefix, args.all, out).await;
     }
     if args.keys.len() > 1 && args.if_uuid.is_some() {
         return Err(CliError::usage("--if-uuid can only be used with a single key"));
@@ -176,12 +176,12 @@ pub(crate) async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Re
     .await
 }
 
-async fn del_prefix(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
-    let path = prefix_path("scan", args.prefix.as_ref().unwrap_or(&Prefix::all()));
-    if !args.all && args.prefix.as_ref().is_some_and(|prefix| prefix.as_str().is_empty()) {
+async fn del_prefix(client: &Client, prefix: &Prefix, all: bool, out: &mut Output<'_>) -> Result {
+    let path = prefix_path("scan", prefix);
+    if !all && prefix.as_str().is_empty() {
         return Err(CliError::usage("this would delete every key; add --all to confirm"));
     }
-    let all = if args.all { "?all=true" } else { "" };
+    let all = if all { "?all=true" } else { "" };
     let request = NodeRequest::write(Method::DELETE, &format!("{path}{all}"));
     let body = client.fetch(request, LONG_TIMEOUT).await?;
     let Erased { deleted } = client.parse(&body)?;

@@ -163,7 +163,9 @@ pub(crate) fn hosts_in(cert_pem: &str) -> Vec<String> {
 }
 
 fn print_certificate(file: &Path, out: &mut Output<'_>) -> Result {
-    for (at, description) in describe(file, &files::read(file)?)?.iter().enumerate() {
+    let all = certificate::describe_all(&files::read(file)?)
+        .map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))?;
+    for (at, description) in all.iter().map(|one| json!(one)).enumerate() {
         if out.is_json() {
             out.json(description.to_string().as_bytes())?;
             continue;
@@ -205,12 +207,6 @@ pub(crate) fn check_name(name: &str) -> Result {
         return Err(CliError::Usage(format!("a node named `{name}` {problem}")));
     }
     Ok(())
-}
-
-fn describe(file: &Path, pem: &str) -> Result<Vec<Value>> {
-    let fail = |e: &dyn std::fmt::Display| CliError::Usage(format!("{}: {e}", file.display()));
-    let all = certificate::describe_all(pem).map_err(|e| fail(&e))?;
-    all.into_iter().map(|one| serde_json::to_value(one).map_err(|e| fail(&e))).collect()
 }
 
 pub(crate) fn read_secret(file: &Path) -> Result<Secret> {

@@ -76,13 +76,10 @@ impl Keys {
         let ledger: Option<Ledger> = ledger.map_err(|error| {
             refusal(format!("{place}{LEDGER} is damaged ({error}); restore it from a backup"))
         })?;
-        let mut keys = Self { place, files, ..Self::default() };
-        if let Some(ledger) = ledger {
-            let all = ledger.in_force().map(|(id, it)| (id.clone(), it.credential.clone()));
-            keys.stolen = all.filter(|(_, it)| matches!(it, Credential::Stolen { .. })).collect();
-            keys.ledger = ledger;
-        }
-        Ok(keys)
+        let ledger = ledger.unwrap_or_default();
+        let all = ledger.in_force().map(|(id, it)| (id.clone(), it.credential.clone()));
+        let stolen = all.filter(|(_, it)| matches!(it, Credential::Stolen { .. })).collect();
+        Ok(Self { place, files, ledger, stolen })
     }
 
     fn has(&self, name: &str) -> bool {

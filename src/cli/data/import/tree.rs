@@ -193,11 +193,7 @@ fn resolve_symlink(root: &Path, link: &Path, private: bool) -> Result<PathBuf, S
 
 fn key(root: &Path, path: &Path) -> Result<Key, String> {
     let below = path.strip_prefix(root).map_err(|e| e.to_string())?;
-    let mut segments = Vec::new();
-    for name in below {
-        segments.push(name.to_str().ok_or("name is not UTF-8")?);
-    }
-    Key::parse(&segments.join("/")).map_err(|e| e.to_string())
+    Key::parse(below.to_str().ok_or("name is not UTF-8")?).map_err(|e| e.to_string())
 }
 
 #[cfg(test)]
