@@ -11,7 +11,7 @@ use crate::notice;
 use crate::output::{Output, printable};
 use crate::serve::{environment, parse_key_value};
 use kvs_cluster::peer;
-use kvs_runtime::certificate::files::world_accessible_mode;
+use kvs_runtime::certificate::files::mode_if_not_private;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::{Config, ConfigError, DEFAULT_TOML, EffectiveSetting, LoadedConfig};
 use kvs_server::http;
@@ -130,7 +130,7 @@ fn check_data_dir(dir: &Path) -> Result<(), String> {
 }
 
 fn readable_by_others(file: &Path) -> Option<String> {
-    world_accessible_mode(file)?;
+    mode_if_not_private(file)?;
     let shown = file.display();
     Some(format!("{shown}: other users can read the cluster secret; run `chmod 600 {shown}`"))
 }

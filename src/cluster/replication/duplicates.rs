@@ -64,7 +64,7 @@ pub(super) fn is_gone(old: &PeerConnection, new: &dyn Link) -> bool {
 
 /// Waits until the `old` process has answered or is gone. If it answers, this sends the `new` one
 /// away and returns `false`.
-pub(super) async fn is_still_alive(
+pub(super) async fn may_take_over(
     shared: &Shared,
     old: &Arc<PeerConnection>,
     new: &dyn Link,

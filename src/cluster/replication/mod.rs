@@ -307,7 +307,7 @@ impl Peers {
             } else if !duplicates::is_gone(&old, &*link) {
                 let shared = shared.clone();
                 self.contenders.spawn(async move {
-                    duplicates::is_still_alive(&shared, &old, &*link)
+                    duplicates::may_take_over(&shared, &old, &*link)
                         .await
                         .then_some((link, is_dialed))
                 });

@@ -139,7 +139,7 @@ impl CertifiedFiles<'_> {
 /// Returns the mode of `path` if anyone but its owner has access. Root-owned files may be
 /// group-readable, because that is how containers receive secrets.
 #[must_use]
-pub fn world_accessible_mode(path: &Path) -> Option<u32> {
+pub fn mode_if_not_private(path: &Path) -> Option<u32> {
     let found = std::fs::metadata(path).ok()?;
     let closed_to = if found.uid() == 0 { 0o037 } else { 0o077 };
     Some(found.mode() & 0o777).filter(|mode| mode & closed_to != 0)
@@ -148,7 +148,7 @@ pub fn world_accessible_mode(path: &Path) -> Option<u32> {
 /// Returns a warning if other users can read the private key.
 #[must_use]
 pub fn readable_by_others(key: &Path) -> Option<String> {
-    world_accessible_mode(key)?;
+    mode_if_not_private(key)?;
     let key = key.display();
     Some(format!("{key}: other users can read this private key; run `chmod 600 {key}`"))
 }

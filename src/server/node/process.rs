@@ -19,7 +19,7 @@ use super::NodeError;
 use crate::http;
 use crate::ops::{Handles, Ops};
 use kvs_core::model::Member;
-use kvs_runtime::certificate::files::world_accessible_mode;
+use kvs_runtime::certificate::files::mode_if_not_private;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::{Config, LimitsConfig};
 
@@ -40,7 +40,7 @@ pub(super) fn boot_id(clock: &Clock) -> String {
 
 /// Warns if other users can access `path`. `what` describes its contents.
 pub(super) fn warn_if_accessible(path: &Path, what: &str) {
-    if let Some(mode) = world_accessible_mode(path) {
+    if let Some(mode) = mode_if_not_private(path) {
         let path = path.display();
         tracing::warn!(
             "{path}: mode {mode:04o} lets other users access {what}; run `chmod -R go= {path}`"

@@ -9,7 +9,7 @@ use crate::format::context::read_context;
 use crate::format::{Totals, meta};
 use kvs_core::proto::context::CausalContext;
 
-/// The in-memory copy of this family, as of the last commit.
+/// The in-memory copy of the causal context and the totals, as of the last commit.
 #[derive(Debug, Default)]
 pub(crate) struct CausalState {
     pub context: Arc<CausalContext>,

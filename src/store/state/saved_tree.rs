@@ -35,7 +35,7 @@ fn around<'a>(spans: &'a Spans, key: &'a [u8]) -> impl Iterator<Item = (&'a Boun
     before.take_while(move |(_, span)| span.end.as_deref().is_none_or(|end| key <= end))
 }
 
-/// An in-memory index of this family, as of the last commit.
+/// An in-memory index of the saved Merkle tree, as of the last commit.
 #[derive(Default)]
 pub(crate) struct SavedTree {
     spans: Spans,

@@ -14,7 +14,7 @@ use crate::format::records::visit_headers;
 use kvs_core::model::{Content, Header, Key, Prefix, TextPrefix};
 use kvs_core::proto::quorum::{Register, VoterConfig};
 
-/// A `ReplicaPage` ends once it has reached one of these.
+/// A `ReplicaPage` ends once it has this many keys.
 const PAGE_KEYS_MAX: usize = 1024;
 
 #[derive(Default)]

@@ -72,7 +72,7 @@ impl SharedRanges<'_> {
 
     fn offer_now(self, key: Key, value_bytes_max: usize) -> Result<Option<Offer>, StorageError> {
         let Some(stored) = self.store.shared.stored(&key)? else { return Ok(None) };
-        // A hub uses `release` instead, because it may have no peer to confirm its clock.
+        // A hub uses `finalize_timestamps` instead, because it may have no peer to confirm its clock.
         if self.store.shared.is_site()
             && stored.may_be_restamped(self.store.shared.causal_state.lock().stored.high_water)
         {
