@@ -314,8 +314,8 @@ enum Command {
 /// Returns the definition of the command line.
 fn command() -> clap::Command {
     Arguments::command().mut_subcommands(|command| match command.get_name() {
-        "serve" | "cert" | "gossip-key" | "restore" | "verify" | "config" | "completions"
-        | "man" | "help" => without_client_options(command),
+        "serve" | "cert" | "gossip-key" | "restore" | "verify" | "repair" | "config"
+        | "completions" | "man" | "help" => without_client_options(command),
         "token" | "cluster" => command.mut_subcommands(|inner| {
             if ["revoke", "wait"].contains(&inner.get_name()) {
                 inner
