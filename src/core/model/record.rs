@@ -3,8 +3,9 @@
 //! A [`Record`] consists of a [`Header`] and a value. The header includes the value's length and
 //! hash, so hashing, merging and updating the Merkle tree never have to load the value itself.
 
+use std::borrow::Cow;
 use std::fmt;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 use bytes::Bytes;
@@ -29,19 +30,32 @@ pub type RecordHash = [u8; 32];
 
 /// A media type as the client sent it: 1 to 256 bytes of visible ASCII and inner spaces.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
-pub struct ContentType(Arc<str>);
+#[serde(try_from = "String")]
+pub struct ContentType(Cow<'static, str>);
 
 impl ContentType {
+    /// The types that nearly all values have. Parsing or cloning one of these allocates nothing. The
+    /// disk format refers to them by their index, so this list is frozen.
+    pub const COMMON: [&str; 5] = [
+        "application/octet-stream",
+        "application/json",
+        "text/plain; charset=utf-8",
+        "text/plain",
+        "application/x-www-form-urlencoded",
+    ];
+
     /// Parses a content type, checking only its length and characters.
     ///
     /// # Errors
     /// Fails if `text` is empty, too long, padded with spaces or not printable ASCII.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
+        if let Some(common) = Self::COMMON.into_iter().find(|it| *it == text) {
+            return Ok(Self(common.into()));
+        }
         let fits = (1..=CONTENT_TYPE_BYTES_MAX).contains(&text.len());
         let visible = text.bytes().all(|b| (b' '..=b'~').contains(&b));
         if fits && visible && text.trim() == text {
-            Ok(Self(Arc::from(text)))
+            Ok(Self(text.to_owned().into()))
         } else {
             Err(Invalid("a content type must be 1 to 256 bytes of visible ASCII and spaces"))
         }
@@ -50,13 +64,13 @@ impl ContentType {
     /// `application/octet-stream`, the default when a client sends no content type.
     #[must_use]
     pub fn octet_stream() -> Self {
-        Self(Arc::from("application/octet-stream"))
+        Self("application/octet-stream".into())
     }
 
     /// `application/json`.
     #[must_use]
     pub fn json() -> Self {
-        Self(Arc::from("application/json"))
+        Self("application/json".into())
     }
 
     /// The type as text.
@@ -68,14 +82,15 @@ impl ContentType {
     /// Whether it is `application/json` or a `+json` type (RFC 6839), with any parameters.
     #[must_use]
     pub fn is_json(&self) -> bool {
-        let essence = self.0.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-        essence == "application/json" || essence.ends_with("+json")
+        let essence = self.0.split(';').next().unwrap_or_default().trim();
+        let suffix = essence.rsplit_once('+').map_or("", |(_, suffix)| suffix);
+        essence.eq_ignore_ascii_case("application/json") || suffix.eq_ignore_ascii_case("json")
     }
 
     /// `text/plain; charset=utf-8`.
     #[must_use]
     pub fn text() -> Self {
-        Self(Arc::from("text/plain; charset=utf-8"))
+        Self("text/plain; charset=utf-8".into())
     }
 }
 
@@ -83,12 +98,6 @@ impl TryFrom<String> for ContentType {
     type Error = Invalid;
     fn try_from(text: String) -> Result<Self, Invalid> {
         Self::parse(&text)
-    }
-}
-
-impl From<ContentType> for String {
-    fn from(content_type: ContentType) -> Self {
-        content_type.as_str().to_owned()
     }
 }
 

@@ -14,18 +14,10 @@ const SOURCE: u8 = 1;
 const PARENT: u8 = 1 << 1;
 const EXPIRY: u8 = 1 << 2;
 const ANCESTRY: u8 = 1 << 3;
-/// The three highest bits hold an index into [`TYPES`], or one of the two values below.
+/// The three highest bits hold an index into [`ContentType::COMMON`], or one of the two values below.
 const CONTENT_SHIFT: u8 = 5;
 const OTHER_TYPE: u8 = 6;
 const TOMBSTONE: u8 = 7;
-/// The order is part of the disk format.
-const TYPES: [&str; 5] = [
-    "application/octet-stream",
-    "application/json",
-    "text/plain; charset=utf-8",
-    "text/plain",
-    "application/x-www-form-urlencoded",
-];
 
 fn source(header: &Header) -> (NodeId, Timestamp, u64) {
     (header.origin, header.version.origin_joined_at, header.dot.actor)
@@ -39,7 +31,8 @@ pub(super) fn encode(to: &mut Vec<u8>, header: &Header, previous: Option<&Header
     let kind = match content {
         Content::Tombstone => TOMBSTONE,
         Content::Value { content_type, .. } => {
-            let common = (0..).zip(TYPES).find(|(_, name)| *name == content_type.as_str());
+            let common =
+                (0..).zip(ContentType::COMMON).find(|(_, name)| *name == content_type.as_str());
             common.map_or(OTHER_TYPE, |(index, _)| index)
         }
     };
@@ -112,7 +105,7 @@ fn content(from: &mut Reader<'_>, kind: u8) -> Option<Content> {
     let name = match kind {
         TOMBSTONE => return Some(Content::Tombstone),
         OTHER_TYPE => str::from_utf8(from.slice()?).ok()?,
-        index => TYPES.get(usize::from(index))?,
+        index => *ContentType::COMMON.get(usize::from(index))?,
     };
     let content_type = ContentType::parse(name).ok()?;
     Some(Content::Value { content_type, size: from.number()?, hash: from.array()? })
@@ -144,7 +137,7 @@ mod tests {
     #[test]
     fn the_schema_is_pinned() {
         kvs_schema::Schema::default()
-            .value("content types", TYPES)
+            .value("content types", ContentType::COMMON)
             .value(
                 "flags",
                 [SOURCE, PARENT, EXPIRY, ANCESTRY, CONTENT_SHIFT, OTHER_TYPE, TOMBSTONE],

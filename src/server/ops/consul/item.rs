@@ -129,7 +129,7 @@ impl Item {
     /// Hashes the value, so a large one should not be passed on an async thread.
     pub(super) fn to_change(&self, lifetime: Lifetime) -> Change {
         debug_assert!(self.holder.is_none() || self.key.is_strong(), "only strong keys are locked");
-        let mut text = String::from(ContentType::octet_stream());
+        let mut text = ContentType::octet_stream().to_string();
         if self.flags > 0 {
             let _ = write!(text, "; consul-flags={}", self.flags);
         }
