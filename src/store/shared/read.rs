@@ -10,9 +10,12 @@ use crate::format::records::blob_key;
 use crate::format::{Body, KeyBounds, Stored, checked_key, missing_value};
 use crate::state::{ChangedKeys, tree};
 use kvs_core::model::{Key, Timestamp};
+use kvs_runtime::blocking;
 
 /// After this many dead records in a row, a scan asks the Merkle tree where to continue.
 const DEAD_RUN_MAX: usize = 32;
+/// A scan on a worker thread gives up once it has read this much, so that other tasks can run.
+const ATTEMPT_BYTES_MAX: u64 = 256 << 10;
 
 /// Whether a value that had to be read from the engine is cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -157,7 +160,7 @@ impl Shared {
         // back.
         let may_skip = !self.may_revive(now);
         let scope = self.sites.scope();
-        let mut dead_run = 0;
+        let (mut dead_run, mut bytes_read) = (0, 0);
         self.scan_with_values(from, end, |key, bytes, lookup| {
             if key.starts_with(b".kvs/") {
                 return Ok(ScanStep::Seek(tree::AFTER_INTERNAL.to_vec()));
@@ -165,9 +168,17 @@ impl Shared {
                 return Ok(ScanStep::Next);
             }
             let mut stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+            bytes_read += (key.len() + bytes.len()) as u64;
+            if values.is_some() && matches!(stored.body, Body::Apart(_)) {
+                bytes_read += stored.header.content.size();
+            }
+            if bytes_read > ATTEMPT_BYTES_MAX {
+                require_wait()?;
+            }
             if !stored.is_live(now) {
                 dead_run = (dead_run + 1) % DEAD_RUN_MAX;
-                let skips = may_skip && dead_run == 0;
+                // A worker thread may not wait for the Merkle tree's lock.
+                let skips = may_skip && dead_run == 0 && blocking::may_wait();
                 return Ok(if skips { self.skip_dead(key, end, &changed) } else { ScanStep::Next });
             }
             dead_run = 0;

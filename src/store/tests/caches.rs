@@ -1,9 +1,16 @@
 //! Checks which reads reach the disk, and on which thread.
 
+use std::ops::ControlFlow;
+use std::thread::{self, ThreadId};
+
+use parking_lot::Mutex;
+
 use super::damage::Recording;
 use super::*;
+use crate::engine::{Changes, ScanVisitor};
 use kvs_core::model::{Prefix, Share, SiteScope};
 use kvs_core::proto::site::{Offer, PushResult};
+use kvs_runtime::blocking;
 
 /// Small enough to cache, and too large for its record.
 const DOCUMENT: &[u8] = &[7; 400];
@@ -50,6 +57,74 @@ async fn hot_values_stay_cached_during_an_export_and_within_the_limit() {
         assert!(values_read() > 250, "the cache has room for less than half of the values");
     }
     store.check_invariants(true);
+    opened.close();
+}
+
+/// An engine that has everything in its cache, so it never makes a worker thread give up.
+#[derive(Debug, Default)]
+struct Cached {
+    memory: Memory,
+    /// The thread of each read of a single entry.
+    readers: Mutex<Vec<ThreadId>>,
+}
+
+impl Engine for Cached {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        self.readers.lock().push(thread::current().id());
+        blocking::allow(|| self.memory.get(family, key))
+    }
+
+    fn scan(
+        &self,
+        family: Family,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut ScanVisitor<'_>,
+    ) -> Result<(), StorageError> {
+        let mut entries = Vec::new();
+        blocking::allow(|| {
+            self.memory.scan(family, from, to, &mut |key, value| {
+                entries.push((key.to_vec(), value.to_vec()));
+                ControlFlow::Continue(())
+            })
+        })?;
+        let _ = entries.iter().try_for_each(|(key, value)| visit(key, value));
+        Ok(())
+    }
+
+    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        self.memory.commit(changes)
+    }
+
+    fn reopen(&self) -> Result<(), StorageError> {
+        Ok(())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn a_worker_thread_reads_only_a_short_list() {
+    let (engine, clock) = (Arc::new(Cached::default()), Fixed::new(START, 1));
+    let opened =
+        Opened::with(engine.clone(), &clock, &Settings { recent_bytes_max: 0, ..settings() });
+    let store = &opened.store;
+    // Long keys make a large page out of few records.
+    let padding = "x".repeat(1000);
+    for (prefix, count, is_short) in [("few", 20, true), ("long", 200, false)] {
+        let record =
+            |n| (key(&format!("{prefix}/{n}{padding}")), foreign(START, 2, Some(DOCUMENT)));
+        store.sessions().apply((0..count).map(record).collect()).await.unwrap();
+        // The writer updates the Merkle tree after it has answered, and holds its lock meanwhile.
+        store.range_tag(&Prefix::all()).await.unwrap();
+        engine.readers.lock().clear();
+        let page = store.scan(&Prefix::parse(prefix).unwrap(), None, 1000, Some(1 << 20)).await;
+        assert_eq!(page.unwrap().items.len(), count);
+        let here = engine.readers.lock().iter().filter(|it| **it == thread::current().id()).count();
+        assert!(
+            if is_short { here == count } else { here < count },
+            "{prefix}: {here} of {}",
+            engine.readers.lock().len()
+        );
+    }
     opened.close();
 }
 

@@ -1,7 +1,7 @@
 //! Clients' reads: single keys here, and ranges in [`scan`] and [`children`].
 //!
-//! Reads never wait for the writer. A read of one key stays on its worker thread if it finds
-//! everything in memory, and otherwise moves to a blocking thread; see [`Store::read`].
+//! Reads never wait for the writer. A read of one key or a short range stays on its worker thread if it
+//! finds everything in memory, and otherwise moves to a blocking thread; see [`Store::read`].
 
 pub(crate) mod children;
 mod scan;

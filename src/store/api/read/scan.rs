@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::api::Store;
 use crate::engine::StorageError;
 use crate::format::merkle::leaf_sums;
-use crate::format::{Body, KeyBounds, RangeSums, Stored};
+use crate::format::{KeyBounds, RangeSums, Stored};
 use crate::shared::Caching;
 use crate::state::tree;
 use crate::types::{Entry, Page, Scope, StorageFault, WriteError};
@@ -16,6 +16,7 @@ use kvs_core::model::site::covers;
 use kvs_core::model::{Header, Key, Prefix, SiteScope};
 use kvs_core::proto::merkle::{LEAF_RECORDS, Sum};
 use kvs_core::proto::wire;
+use kvs_runtime::blocking;
 
 /// Up to about this many records, hashing them all costs less than asking the Merkle tree for a tag.
 const SMALL_RANGE_RECORDS: usize = 256;
@@ -36,8 +37,14 @@ impl Store {
         limit: usize,
         content_bytes_max: Option<usize>,
     ) -> Result<Page, StorageError> {
-        let prefix = prefix.clone();
-        let after = after.cloned();
+        // Changing threads would cost more than reading a short range.
+        if self.is_small_range(prefix, limit)
+            && let Some(page) =
+                blocking::attempt(|| self.scan_now(prefix, after, limit, content_bytes_max))
+        {
+            return page;
+        }
+        let (prefix, after) = (prefix.clone(), after.cloned());
         self.blocking(move |store| {
             store.scan_now(&prefix, after.as_ref(), limit, content_bytes_max)
         })
@@ -179,41 +186,45 @@ impl Store {
     ) -> Result<Page, StorageError> {
         let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
         let from = successor.unwrap_or_default().max(prefix.first());
-        let mut found = Vec::new();
-        let mut more = false;
+        let mut page = Page { items: Vec::new(), next: None };
         let mut size = 0;
         let visit = |key, stored: Stored| {
             size += stored.header.content.size();
             let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
-            more = found.len() >= limit || (is_full && !found.is_empty());
-            if more {
+            if page.items.len() >= limit || (is_full && !page.items.is_empty()) {
+                page.next = page.items.last().map(|(key, _)| Key::clone(key));
                 return ControlFlow::Break(());
             }
-            found.push((key, stored));
+            let mut entry = stored.into_entry();
+            entry.body.take_if(|_| content_bytes_max.is_none());
+            page.items.push((key, entry));
             ControlFlow::Continue(())
         };
         // However much an export reads, only its first page gets into the cache.
         let caching = if after.is_none() { Caching::Fill } else { Caching::Bypass };
         let (now, values) = (self.shared.now(), content_bytes_max.map(|_| caching));
         self.shared.visit_live_with((&from, prefix.end().as_deref()), now, values, visit)?;
-
-        // Large values need a second read and may have grown or expired since the scan, so the
-        // size limit is applied again.
-        let count = found.len();
-        let mut size = 0;
-        let mut page = Page { items: Vec::with_capacity(count), next: None };
-        for (at, (key, Stored { header, body, .. })) in found.into_iter().enumerate() {
-            let entry = match body {
-                _ if content_bytes_max.is_none() => Some(Entry { header, body: None }),
-                Body::Inline(body) => Some(Entry { header, body: Some(body) }),
-                Body::Apart(_) => self.get_now(&key)?,
-            };
-            size += entry.as_ref().map_or(0, Entry::content_bytes);
-            page.next = (more || at + 1 < count).then(|| key.clone());
-            page.items.extend(entry.map(|entry| (key, entry)));
-            if content_bytes_max.is_some_and(|max| size >= max) {
-                break;
+        match content_bytes_max {
+            Some(max) if page.items.iter().any(|(_, entry)| entry.body.is_none()) => {
+                self.with_large_values(page, max)
             }
+            _ => Ok(page),
+        }
+    }
+
+    /// Reads the values that a scan has left out. They may have grown or expired since, so the
+    /// limit on their size is applied again.
+    fn with_large_values(&self, scanned: Page, bytes_max: usize) -> Result<Page, StorageError> {
+        let mut page = Page { items: Vec::new(), next: scanned.next };
+        let (mut size, mut last) = (0, None);
+        for (key, entry) in scanned.items {
+            if size >= bytes_max && last.is_some() {
+                return Ok(Page { next: last, ..page });
+            }
+            let entry = if entry.body.is_some() { Some(entry) } else { self.get_now(&key)? };
+            size += entry.as_ref().map_or(0, Entry::content_bytes);
+            last = Some(key.clone());
+            page.items.extend(entry.map(|entry| (key, entry)));
         }
         Ok(page)
     }

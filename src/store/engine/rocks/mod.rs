@@ -49,6 +49,8 @@ use watermark::Watermark;
 /// The database's subdirectory in a data directory or backup. The number is the disk format
 /// version, which keeps kvs from opening a format it doesn't support.
 pub const DATABASE_DIR: &str = "db-8";
+/// A scan on a worker thread gives up at a longer run of deleted or overwritten entries.
+const SKIPPED_ENTRIES_MAX: u64 = 32;
 /// Closing waits up to five seconds for running reads to finish.
 const CLOSE_TRIES: usize = 500;
 const CLOSE_AGAIN: Duration = Duration::from_millis(10);
@@ -142,6 +144,7 @@ fn read_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     if !blocking::may_wait() {
         options.set_read_tier(ReadTier::BlockCache);
+        options.set_max_skippable_internal_keys(SKIPPED_ENTRIES_MAX);
     }
     options
 }

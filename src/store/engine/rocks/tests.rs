@@ -73,6 +73,12 @@ fn an_entry_that_is_not_in_memory_never_counts_as_absent() {
         rocks.get(family, b"a").unwrap().unwrap();
     }
     assert_eq!((get(Family::Records), get(Family::Values), scan()), (found, None, Some(1)));
+
+    // A worker thread cannot tell how long a run of deleted entries is.
+    let mut deletes = Changes::default();
+    (0..100).for_each(|number| deletes.delete(Family::Records, &[b'b', number]));
+    rocks.commit(&deletes).unwrap();
+    assert_eq!(scan(), None);
 }
 
 /// Mimics a key that is overwritten repeatedly while its history is trimmed.
