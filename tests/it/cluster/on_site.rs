@@ -319,6 +319,8 @@ async fn the_hub_runs_requests_for_strong_keys_within_the_scope_and_audits_them(
     let absent = [("if-none-match", "*")];
     client.send(Method::PUT, path, &absent, large.clone()).await.expect(201);
     client.send(Method::PUT, path, &absent, "2").await.refused(412, "precondition_failed");
+    let fragment = [("content-range", "bytes 0-0/400000")];
+    client.send(Method::PUT, path, &fragment, "2").await.refused(400, "bad_request");
     let read = client.get(path).await.expect(200);
     assert!(read.body == large && read.header("kvs-scope") == Some("quorum"));
     assert_eq!(client.head(path).await.header("content-length"), Some("400000"));

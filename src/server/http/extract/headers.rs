@@ -138,7 +138,7 @@ fn is_retry(headers: &HeaderMap) -> Result<bool, Error> {
 }
 
 /// Rejects unsupported headers that would be unsafe to ignore.
-fn check_supported(headers: &HeaderMap) -> Result<(), Error> {
+pub(in crate::http) fn check_supported(headers: &HeaderMap) -> Result<(), Error> {
     // If-Match takes precedence when both are present (RFC 9110, section 13.1.4).
     if headers.contains_key(IF_UNMODIFIED_SINCE) && !headers.contains_key(IF_MATCH) {
         return Err(Error::bad(

@@ -20,7 +20,9 @@ pub(super) use body::RequestBody;
 pub(super) use caller::{
     Anyone, CallerSlot, Forwarder, OnSocket, RouteName, authenticate_with, author, bearer_token,
 };
-pub(super) use headers::{ReadHeaders, WriteHeaders, only_value, prefers_ndjson, range_conditions};
+pub(super) use headers::{
+    ReadHeaders, WriteHeaders, check_supported, only_value, prefers_ndjson, range_conditions,
+};
 pub(super) use path::{prefix, unescape};
 pub(super) use query::{
     AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, WaitParam,

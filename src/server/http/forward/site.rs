@@ -10,7 +10,7 @@ use axum::response::Response;
 
 use super::{ForwardKind, error_response};
 use crate::http::consul;
-use crate::http::extract::{RequestBody, authenticate_with};
+use crate::http::extract::{RequestBody, authenticate_with, check_supported};
 use crate::http::relay::{BODY_BYTES_MAX, Relay};
 use crate::ops::{Caller, Error, Ops, Right};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
@@ -56,6 +56,10 @@ async fn read_and_send(
         ForwardKind::List(prefix) => caller.check_read_prefix(&prefix)?,
         ForwardKind::Tree(prefix) if !is_write => caller.check_list_in_scope(&prefix)?,
         ForwardKind::Tree(_) | ForwardKind::Sessions | ForwardKind::Txn => {}
+    }
+    if is_write && !consul::is_consul_path(&parts.uri) {
+        // The hub cannot refuse a header that stays on the site.
+        check_supported(&parts.headers)?;
     }
     let max = if parts.method == Method::PUT { STRONG_VALUE_BYTES_MAX } else { BODY_BYTES_MAX };
     let mut body = RequestBody::from_request(Request::from_parts(parts, body), ops).await?;
