@@ -18,7 +18,7 @@ use crate::ops::{Backups, Consul, Handles, Ops, PublicKeys};
 use kvs_cluster::gossip::{Datagrams, Gossip};
 use kvs_cluster::peer::{Dialer, Endpoint, HubDialer, Link};
 use kvs_cluster::quorum::Quorum;
-use kvs_cluster::replication::{Replication, SyncRequest};
+use kvs_cluster::replication::Replication;
 use kvs_cluster::site::{Forwarded, Hub, HubParts, Site, SiteParts};
 use kvs_core::model::member::{CertificateLife, Connected};
 use kvs_core::model::{CaHash, Member, MemberState};
@@ -136,7 +136,6 @@ impl Node {
         } = parts;
         start_maintenance(&config, &store, &mut tasks);
         let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
-        let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
         let has_departed = CancellationToken::new();
         let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
         let is_member = matches!(transport, Transport::Member(_));
@@ -150,19 +149,18 @@ impl Node {
         // This describes a standalone node until `start_member` or `start_site` connects the rest.
         let mut state = Handles {
             members: members.subscribe(),
-            sync,
             certificates,
             keys,
             ..Handles::standalone(store.clone(), quorum.clone(), config, metrics, clock, me)
         };
         let (forward, forwarded) = mpsc::channel(FORWARDED_MAX);
         match transport {
-            Transport::Standalone => drop(tokio::spawn(tasks::sync_without_peers(requests))),
+            Transport::Standalone => {}
             Transport::Member(transport) => {
                 let (authorities, endpoint) =
                     (transport.authorities.clone(), transport.endpoint.clone());
                 let has_departed = has_departed.clone();
-                let channels = MemberChannels { members, syncing, requests, has_departed };
+                let channels = MemberChannels { members, syncing, has_departed };
                 start_member(&mut state, &store, &quorum, *transport, channels, &mut tasks);
                 if !was_serving && let Some(wait) = catch_up::start_catch_up(&mut state) {
                     tasks.start("the wait to catch up", |stop| async move {
@@ -315,7 +313,6 @@ fn start_maintenance(config: &Arc<Config>, store: &Store, tasks: &mut Tasks) {
 struct MemberChannels {
     members: watch::Sender<Vec<(Member, MemberState)>>,
     syncing: watch::Sender<bool>,
-    requests: mpsc::Receiver<SyncRequest>,
     has_departed: CancellationToken,
 }
 
@@ -325,7 +322,7 @@ fn start_member(
     store: &Store,
     quorum: &Quorum,
     transport: MemberTransport,
-    MemberChannels { members, syncing, requests, has_departed }: MemberChannels,
+    MemberChannels { members, syncing, has_departed }: MemberChannels,
     tasks: &mut Tasks,
 ) {
     let MemberTransport { secret, secret_file, connected, .. } = transport;
@@ -335,6 +332,7 @@ fn start_member(
     let keys = KeyRotation::new(state, store, &secret, secret_file, connected.subscribe());
     let (found_sender, found) = mpsc::channel(INCOMING_MAX);
     let (retire, retired) = mpsc::channel(INCOMING_MAX);
+    let (sync, requests) = mpsc::channel(SYNC_REQUESTS_MAX);
     let gossip = Gossip {
         retired,
         connected: connected.subscribe(),
@@ -377,6 +375,7 @@ fn start_member(
 
     let (leave, leave_requests) = mpsc::channel(1);
     state.cluster_id = Some(secret.cluster_id());
+    state.sync = sync;
     state.leave = leave;
     state.retire = retire;
     state.peers = replication.peers.subscribe();

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ops::{Handles, LeaveRequest};
 use kvs_cluster::quorum::Quorum;
-use kvs_cluster::replication::{LeaveError, SyncRequest, leave};
+use kvs_cluster::replication::{LeaveError, leave};
 use kvs_core::proto::system::revocations::kept_for;
 use kvs_runtime::config::Config;
 use kvs_store::Store;
@@ -30,13 +30,6 @@ pub(super) async fn forget_revocations(config: Arc<Config>, store: Store, stop: 
         {
             tracing::warn!(%error, "cannot remove expired revocations; retrying in an hour");
         }
-    }
-}
-
-/// Answers the sync requests of a standalone node.
-pub(super) async fn sync_without_peers(mut requests: mpsc::Receiver<SyncRequest>) {
-    while let Some(request) = requests.recv().await {
-        let _ = request.send(Vec::new());
     }
 }
 
