@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use futures_util::future::BoxFuture;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -115,8 +114,6 @@ pub struct Node {
     pub tasks: Tasks,
     store: Store,
     has_departed: CancellationToken,
-    repaired: BoxFuture<'static, ()>,
-    stop_waiting: CancellationToken,
 }
 
 impl Node {
@@ -181,8 +178,7 @@ impl Node {
                 start_site(&mut state, &store, join, dialer, &mut tasks);
             }
         }
-        let stop_waiting = CancellationToken::new();
-        let ops = Ops::new(state, stop_waiting.clone());
+        let ops = Ops::new(state);
         let shared = ops.clone();
         tasks.start("the backups", |stop| async move {
             stop.run_until_cancelled(Backups::new(&shared).run_schedule()).await;
@@ -198,8 +194,7 @@ impl Node {
             });
         }
         tasks.start(SITE_REQUESTS, |stop| http::serve_sites(forwarded, ops.clone(), stop));
-        let repaired = store.repaired().boxed();
-        Self { ops, quorum, tasks, store, has_departed, repaired, stop_waiting }
+        Self { ops, quorum, tasks, store, has_departed }
     }
 
     /// Waits until the node cannot go on. The caller must then [shut it down](Self::shut_down).
@@ -211,7 +206,7 @@ impl Node {
         let ending = tokio::select! {
             biased;
             () = self.has_departed.cancelled() => Ok(StopReason::Left),
-            () = &mut self.repaired => Ok(StopReason::Repaired),
+            () = self.store.repaired() => Ok(StopReason::Repaired),
             name = self.tasks.first_ended() => Err(NodeError::Ended(name)),
         };
         if self.tasks.is_duplicate.is_cancelled() {
@@ -223,9 +218,9 @@ impl Node {
     /// Stops the parts in reverse start order, so that requests can drain while what they need is
     /// still running.
     pub async fn shut_down(self) {
-        let Self { ops, tasks: Tasks { mut parts, is_duplicate }, store, stop_waiting, .. } = self;
+        let Self { ops, tasks: Tasks { mut parts, is_duplicate }, store, .. } = self;
         // Blocking requests end first, because a site only leaves once it has all its responses.
-        stop_waiting.cancel();
+        ops.stop();
         if let Some(hub) = &ops.handles().hub {
             is_duplicate.run_until_cancelled(hub.clone().drain_sites()).await;
         }

@@ -114,9 +114,9 @@ impl fmt::Debug for Ops {
 }
 
 impl Ops {
-    /// Cancelling `stop` ends all watches and waiting requests.
+    /// Sets up the limits and the access control that the node's configuration asks for.
     #[must_use]
-    pub fn new(node: Handles, stop: CancellationToken) -> Arc<Self> {
+    pub fn new(node: Handles) -> Arc<Self> {
         let Handles { config, clock, store, keys, .. } = &node;
         Arc::new(Self {
             access: AccessControl::new(
@@ -137,7 +137,7 @@ impl Ops {
             admin_queues: admin::Queues::default(),
             site_reports: Arc::default(),
             detached: TaskTracker::new(),
-            stop,
+            stop: CancellationToken::new(),
             node,
         })
     }
@@ -178,6 +178,11 @@ impl Ops {
 
     pub(crate) fn member(&self) -> &Member {
         &self.node.me
+    }
+
+    /// Ends all watches and waiting requests.
+    pub(crate) fn stop(&self) {
+        self.stop.cancel();
     }
 
     /// Waits for the writes whose clients have disconnected. Call this after the last request.
@@ -223,9 +228,5 @@ impl Ops {
     /// Takes `bytes` of the memory for responses until the result is dropped.
     pub(crate) async fn occupy_response_memory(&self, bytes: usize) -> Result<impl Sized, Error> {
         self.memory.responses.permit(None, bytes).await
-    }
-
-    pub(crate) fn stop(&self) {
-        self.stop.cancel();
     }
 }

@@ -60,7 +60,7 @@ fn node() -> Router {
         Quorum::new(&store, &me, &config, &clock, &metrics, watch::channel(false).1);
     tokio::spawn(runner.run(CancellationToken::new()));
     let handles = Handles::standalone(store, quorum, Arc::new(config), metrics, clock, me);
-    kvs_server::http::router(Ops::new(handles, CancellationToken::new()))
+    kvs_server::http::router(Ops::new(handles))
 }
 
 /// Returns `None` if the parts do not make a request.

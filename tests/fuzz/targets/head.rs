@@ -13,7 +13,6 @@ use kvs_core::model::Key;
 use kvs_runtime::config::Config;
 use kvs_server::ops::{Claims, Handles, Ops, PublicKeys, SigningKey, sign_token};
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tower::ServiceExt as _;
 
 use super::http::escaped;
@@ -69,7 +68,7 @@ fn is_admitted(head: &Parts) -> bool {
         let me = super::frame::member();
         let node = super::standalone(store, config.clone(), Still::clock(3), me);
         let node = Handles { keys: Some(watch::channel(keys.clone()).1), ..node };
-        let router = kvs_server::http::router(Ops::new(node, CancellationToken::new()));
+        let router = kvs_server::http::router(Ops::new(node));
         let response = router.oneshot(Request::from_parts(head.clone(), Body::from("x"))).await;
         status = response.expect("infallible").status();
     });

@@ -136,8 +136,7 @@ impl Node {
         let store = side.store.clone();
         let me = Member { id: store.identity().node, ..super::frame::member() };
         let node = super::standalone(store.clone(), config, Still::clock(2), me);
-        let router =
-            kvs_server::http::router(Ops::new(node, tokio_util::sync::CancellationToken::new()));
+        let router = kvs_server::http::router(Ops::new(node));
         let (map, last, names) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
         Self { router, store, side, map, last, names }
     }

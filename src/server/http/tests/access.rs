@@ -55,7 +55,7 @@ impl Fixture {
         let node = rig::handles(engine, Clock::from_source(clock.clone()), change);
         let node = Handles { keys: Some(keys.subscribe()), ..node };
         let store = node.store.whole().clone();
-        let ops = Ops::new(node, CancellationToken::new());
+        let ops = Ops::new(node);
         Self { ops, store, key, pems: [private, public], clock, keys }
     }
 

@@ -29,7 +29,7 @@ use kvs_store::{Pinned, Settings, Store};
 
 /// Creates a node on `engine`, applying `change` to the default configuration.
 pub(crate) fn ops(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Arc<Ops> {
-    Ops::new(handles(engine, Clock::system(), change), CancellationToken::new())
+    Ops::new(handles(engine, Clock::system(), change))
 }
 
 pub(crate) fn handles(
@@ -112,7 +112,7 @@ pub(crate) fn hub() -> Arc<Ops> {
         forwarded: mpsc::channel(1).0,
     });
     tokio::spawn(runner.run(CancellationToken::new()));
-    Ops::new(Handles { hub: Some(hub), ..node }, CancellationToken::new())
+    Ops::new(Handles { hub: Some(hub), ..node })
 }
 
 /// Returns a caller of a node without authentication.
