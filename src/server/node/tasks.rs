@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ops::{Handles, LeaveRequest};
 use kvs_cluster::quorum::Quorum;
-use kvs_cluster::replication::{LeaveError, leave};
+use kvs_cluster::replication::leave;
 use kvs_core::proto::system::revocations::kept_for;
 use kvs_runtime::config::Config;
 use kvs_store::Store;
@@ -53,11 +53,7 @@ pub(super) fn serve_leave(
             };
             let has_left = done.is_ok();
             // The client may have disconnected.
-            let _ = request.reply.send(match done {
-                Ok(()) => Ok(Ok(())),
-                Err(LeaveError::Write(error)) => Err(error),
-                Err(refusal) => Ok(Err(refusal.to_string())),
-            });
+            let _ = request.reply.send(done);
             if has_left {
                 tracing::info!("this node has left the cluster");
                 let _ = retire.send(store.identity().node).await;

@@ -71,7 +71,7 @@ pub(crate) fn handles(
     // Approve every request to leave.
     std::thread::spawn(move || {
         while let Some(request) = requests.blocking_recv() {
-            let _ = request.reply.send(Ok(Ok(())));
+            let _ = request.reply.send(Ok(()));
         }
     });
     let at = config.http.listen;

@@ -20,6 +20,7 @@ use super::shared::handles::LeaveRequest;
 use super::{Backups, Ops};
 use kvs_client::api::code::Code;
 use kvs_client::api::{BackupBody, Left, Revocation};
+use kvs_cluster::replication::LeaveError;
 use kvs_cluster::site::Site;
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{NodeId, Timestamp};
@@ -116,11 +117,7 @@ impl Admin {
         let requests = self.ops.node.leave.clone();
         let leave =
             async move { send_and_await(&requests, |reply| LeaveRequest { force, reply }).await };
-        if let Err(why) = self.run_exclusive(&self.ops.admin_queues.leaving, leave).await?? {
-            let detail =
-                format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`");
-            return Err(Error::new(Code::NotReplicated, detail));
-        }
+        self.run_exclusive(&self.ops.admin_queues.leaving, leave).await?.map_err(leave_error)?;
         Ok(Left { superseded: self.ops.store().count_lost_writes().await })
     }
 
@@ -236,6 +233,16 @@ fn is_backup_path(path: &str) -> bool {
         && (1..=BACKUP_PATH_BYTES_MAX).contains(&path.len())
         && !path.contains('\0')
         && !path.split('/').any(backup::is_reserved)
+}
+
+fn leave_error(error: LeaveError) -> Error {
+    match error {
+        LeaveError::Write(error) => error.into(),
+        why => Error::new(
+            Code::NotReplicated,
+            format!("{why}, or override with `\"force\":true` or `kvs leave NAME --force`"),
+        ),
+    }
 }
 
 fn backup_error(error: BackupError) -> Error {

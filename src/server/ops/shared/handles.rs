@@ -11,13 +11,14 @@ use super::access::PublicKeys;
 use super::commit::{QuorumReader, StoreReader};
 use kvs_cluster::peer::SiteListener;
 use kvs_cluster::quorum::Quorum;
+use kvs_cluster::replication::LeaveError;
 use kvs_cluster::site::{Hub, Site};
 use kvs_core::model::member::{CertificateLife, PeerStatus, SeedAnswer, SyncResult};
 use kvs_core::model::{Member, MemberState, NodeId, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_store::{Store, WriteError};
+use kvs_store::Store;
 
 /// The store, and the channels to gossip and replication.
 pub struct Handles {
@@ -86,8 +87,8 @@ pub struct BackupState {
 pub struct LeaveRequest {
     /// Leave even if no other member has all of this node's writes.
     pub force: bool,
-    /// Receives the outcome. The inner error explains why the cluster still needs this node.
-    pub reply: oneshot::Sender<Result<Result<(), String>, WriteError>>,
+    /// Receives the outcome.
+    pub reply: oneshot::Sender<Result<(), LeaveError>>,
 }
 
 impl fmt::Debug for Handles {
