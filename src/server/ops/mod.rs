@@ -32,7 +32,6 @@ mod txn;
 mod watch;
 mod write;
 
-use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::Mutex;
@@ -105,12 +104,6 @@ pub(crate) struct Answered<T> {
     pub(crate) position: FeedPosition,
     /// Who has answered, if the keys are strong.
     pub(crate) by: Option<Consistency>,
-}
-
-impl fmt::Debug for Ops {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ops").field("node", &self.node).finish_non_exhaustive()
-    }
 }
 
 impl Ops {

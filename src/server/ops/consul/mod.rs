@@ -54,7 +54,7 @@ pub fn is_reserved(key: &Key) -> bool {
 }
 
 /// Consul's operations on one node. They keep no state outside the store.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy)]
 pub struct Consul<'a> {
     ops: &'a Arc<Ops>,
 }

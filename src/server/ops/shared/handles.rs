@@ -1,7 +1,6 @@
 //! How the operations reach the rest of the node.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
@@ -89,12 +88,6 @@ pub struct LeaveRequest {
     pub force: bool,
     /// Receives the outcome.
     pub reply: oneshot::Sender<Result<(), LeaveError>>,
-}
-
-impl fmt::Debug for Handles {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Handles").field("me", &self.me.id).finish_non_exhaustive()
-    }
 }
 
 impl Handles {
