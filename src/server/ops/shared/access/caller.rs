@@ -126,32 +126,25 @@ impl Caller {
 
     /// Cuts `prefix` down to what the caller may read, so that nothing else has to be scanned.
     pub(in crate::ops) fn readable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
-        self.allowed_parts(prefix, false, |scope| match scope {
-            TokenScope::Read(own) => Some(own),
-            _ => None,
-        })
+        self.allowed_parts(prefix, false)
     }
 
     /// Cuts `prefix` down to what the caller may write.
     pub(in crate::ops) fn writable_parts(&self, prefix: &TextPrefix) -> Vec<Scope> {
-        self.allowed_parts(prefix, true, |scope| match scope {
-            TokenScope::Write(own) => Some(own),
-            _ => None,
-        })
+        self.allowed_parts(prefix, true)
     }
 
-    fn allowed_parts(
-        &self,
-        prefix: &TextPrefix,
-        is_write: bool,
-        granted: fn(&TokenScope) -> Option<&Prefix>,
-    ) -> Vec<Scope> {
+    fn allowed_parts(&self, prefix: &TextPrefix, is_write: bool) -> Vec<Scope> {
         let anyone_may = if is_write { self.anyone_may_write } else { self.anyone_may_read };
         let all = Prefix::all();
         let mut owned = if anyone_may || self.is_admin() {
             vec![&all]
         } else {
-            self.scopes().iter().filter_map(granted).collect()
+            let granted = self.scopes().iter().filter_map(|scope| match (scope, is_write) {
+                (TokenScope::Read(own), false) | (TokenScope::Write(own), true) => Some(own),
+                _ => None,
+            });
+            granted.collect()
         };
         if let Some(bounds) = &self.bounds {
             let narrow = |own| bounds.prefixes(is_write).filter_map(move |it| overlap(own, it));
