@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use super::blocking::{Indexed, QueryItem, ReadOptions, blocking_query};
-use super::swap::SwapOutcome::{self, Done};
+use super::swap::SwapOutcome::{self, Again, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
 use crate::ops::shared::range::{RangeReader, by_key, short_hash};
 use crate::ops::{Caller, Consistency, Error, Ops, Reserved};
@@ -85,7 +85,7 @@ impl ConsulSessionInfo {
 
     fn belongs_to(&self, caller: &Caller) -> bool {
         let progress = &self.session.progress;
-        progress.owner.as_ref() == owner(caller) && progress.site == site(caller)
+        progress.owner.as_ref() == caller.subject() && progress.site == site(caller)
     }
 
     /// For a site, only its own sessions exist.
@@ -145,10 +145,6 @@ pub(super) fn sessions_prefix() -> Prefix {
     Prefix::parse(reserved_key("sessions").as_str()).unwrap_or_else(|_| unreachable!("it is a key"))
 }
 
-fn owner(caller: &Caller) -> Option<&String> {
-    caller.subject()
-}
-
 fn site(caller: &Caller) -> Option<Uuid> {
     caller.site().map(|site| site.id.uuid())
 }
@@ -157,7 +153,7 @@ fn site(caller: &Caller) -> Option<Uuid> {
 fn owner_tag(caller: &Caller) -> u32 {
     match site(caller) {
         Some(id) => tag_of(id.as_bytes()),
-        None => tag_of(owner(caller).map_or(&[], String::as_bytes)),
+        None => tag_of(caller.subject().map_or(&[], String::as_bytes)),
     }
 }
 
@@ -206,7 +202,7 @@ impl<'a> ConsulSessions<'a> {
             );
             return Err(Error::new(Code::RateLimited, detail));
         }
-        session.progress.owner = owner(caller).cloned();
+        session.progress.owner = caller.subject().cloned();
         session.progress.site = site(caller);
         let random = uuid::Builder::from_random_bytes(self.ops.clock().random()).into_uuid();
         let (_, second, third, rest) = random.as_fields();
@@ -244,8 +240,8 @@ impl<'a> ConsulSessions<'a> {
                               token, or one with the scope `admin`";
                 return Err(Error::new(Code::Forbidden, detail));
             }
-            let outcome = self.swap(caller, &info, change(&info)).await?;
-            Ok(outcome.map(|()| Some(info)))
+            let Done(()) = self.swap(caller, &info, change(&info)).await? else { return Ok(Again) };
+            Ok(Done(Some(info)))
         })
         .await
     }
@@ -297,7 +293,7 @@ impl<'a> ConsulSessions<'a> {
             let ids: Vec<_> = found.value.iter().map(|info| &info.id.as_bytes()[..]).collect();
             Ok(Indexed { index: options.list_index(short_hash(&ids)), found })
         };
-        let only_of = if may_read_all { None } else { Some(owner(caller)) };
+        let only_of = if may_read_all { None } else { Some(caller.subject()) };
         let view = || format!("sessions {:?}", (&reader.parts, node, site(caller), only_of));
         blocking_query(self.ops, caller, scope, view, reader.consistency, options, read).await
     }

@@ -17,15 +17,6 @@ pub(super) enum SwapOutcome<T> {
     Again,
 }
 
-impl<T> SwapOutcome<T> {
-    pub(super) fn map<U>(self, convert: impl FnOnce(T) -> U) -> SwapOutcome<U> {
-        match self {
-            Self::Done(value) => SwapOutcome::Done(convert(value)),
-            Self::Again => SwapOutcome::Again,
-        }
-    }
-}
-
 /// Repeats `attempt` until it is done, or fails with `overloaded`.
 pub(super) async fn until_swapped<T, F>(ops: &Ops, attempt: impl Fn() -> F) -> Result<T, Error>
 where
