@@ -1,11 +1,14 @@
 //! Graceful shutdown finishes in-flight requests, and a second signal forces an immediate exit.
 
+use std::time::Duration;
+
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
 use crate::load::Load;
+use crate::support::client::text;
 use crate::support::node::Surroundings;
-use crate::support::{SOON, Testbed, ensure, eventually, raw};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, raw};
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -69,6 +72,45 @@ async fn a_stop_cuts_an_endless_request_after_a_while_and_at_once_on_a_second_si
     node.signal("TERM");
     assert_eq!(node.ended(SOON).await, 0);
     node.logs(&["WARN", "closing connections whose"]).await;
+}
+
+/// Starts three voters whose strong writes take far longer than [`SOON`] to time out.
+async fn patient_voters() -> [Node; 3] {
+    let testbed =
+        Testbed::clustered().set("quorum.timeout", "300s").set("limits.shutdown_wait", "300ms");
+    let cluster = testbed.cluster(3).await;
+    cluster.nodes[0].init_quorum().await;
+    <[_; 3]>::try_from(cluster.nodes).ok().expect("three nodes")
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_stop_does_not_wait_for_a_strong_write_to_time_out() {
+    let [mut first, mut second, mut third] = patient_voters().await;
+    first.client.put("/kv/local", "x").await.expect(201);
+    second.kill();
+    third.kill();
+    let mut undecided = raw::begin_put(first.http, "/kv/strong/a", 1).await;
+    undecided.write_all(b"x").await.expect("it takes it");
+    first.stop().await;
+    first.logs(&["WARN", "closing connections whose"]).await;
+    let first = first.restart().await;
+    first.serves().await;
+    first.reads("/kv/local", "x").await;
+}
+
+/// This write has no client. The node makes it when the session's lock delay is over.
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_stop_does_not_wait_for_the_deletion_of_a_consul_session() {
+    let [mut first, mut second, mut third] = patient_voters().await;
+    let created = first.client.put("/v1/session/create", r#"{"LockDelay":"3s"}"#).await;
+    let session = text(&created.expect(200).json()["ID"]);
+    first.client.put(&format!("/v1/session/destroy/{session}"), "").await.expect(200);
+    second.kill();
+    third.kill();
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    first.stop().await;
 }
 
 /// The node notifies its peers before it drains its requests.
