@@ -254,7 +254,7 @@ async fn serve(
         config: config.clone(),
         clock,
         metrics,
-        store,
+        store: store.clone(),
         me: me.clone(),
         transport,
         certificates,
@@ -293,7 +293,8 @@ async fn serve(
     let is_orderly = ended.is_ok();
     let mut shut_down = pin!(async {
         node.shut_down().await;
-        // The last store handles are gone now, so the writer finishes and closes the database.
+        // A detached write may keep its handle until `quorum.timeout`, but nobody awaits its outcome.
+        store.close();
         if is_orderly { writer.await.map_err(|_| NodeError::Ended(WRITER)) } else { Ok(()) }
     });
     // Whatever has begun the shutdown, the first signal only makes sure that no restart follows.

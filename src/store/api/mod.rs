@@ -20,6 +20,7 @@ pub(crate) mod votes;
 mod write;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use tokio::sync::{mpsc, oneshot};
 
@@ -82,6 +83,14 @@ impl Store {
             is_cancelled: None,
         };
         Ok((store, writer))
+    }
+
+    /// Makes [`Writer::run_blocking`] finish the queued jobs, release the database and return, even
+    /// if other handles are left. Their writes then fail with [`WriteError::ShuttingDown`].
+    pub fn close(self) {
+        self.shared.is_closed.store(true, Ordering::SeqCst);
+        // This wakes the writer. If the queue is full, the writer is awake anyway.
+        let _ = self.jobs.try_send(Job::Run(Box::new(|_| None)));
     }
 
     /// The persistent identity of this node.

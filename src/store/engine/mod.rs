@@ -320,6 +320,10 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Closes the engine for good once running reads have finished, so that its files can be opened
+    /// again while this value still exists. Later reads fail.
+    fn release(&self) {}
+
     /// Returns the damage that a read or commit has run into, until [`Self::replace`] succeeds.
     fn damage(&self) -> Option<StorageError> {
         None

@@ -4,7 +4,7 @@ mod history;
 mod read;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard};
 use tokio::sync::{Notify, Semaphore};
@@ -69,6 +69,8 @@ pub(crate) struct Shared {
 
     /// See [`Store::repaired`](crate::Store::repaired).
     pub repaired: CancellationToken,
+    /// See [`Store::close`](crate::Store::close).
+    pub is_closed: AtomicBool,
     /// Wakes the sweep when a new value expires sooner than any it knew about.
     pub due_earlier: Notify,
 
@@ -121,6 +123,7 @@ impl Shared {
             system: SystemState::load(engine.as_ref())?,
             votes: VoteState::load(engine.as_ref())?,
             repaired: CancellationToken::new(),
+            is_closed: false.into(),
             due_earlier: Notify::new(),
             backups: BackupWorker::default(),
             backup_lists: BackupWorker::default(),

@@ -153,6 +153,20 @@ async fn a_write_replaces_the_previous_one_and_records_it_as_parent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_closed_store_frees_its_directory_although_a_handle_is_left() {
+    let (dir, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
+    let Opened { store, writer, .. } = Opened::new(rocks(dir.path()), &clock);
+    let leftover = store.clone();
+    store.write(put("a", b"1")).await.unwrap();
+    store.close();
+    writer.join().unwrap();
+    assert!(matches!(leftover.write(put("a", b"2")).await, Err(WriteError::ShuttingDown)));
+    let again = Opened::new(rocks(dir.path()), &clock);
+    assert_eq!(again.store.get(&key("a")).await.unwrap().unwrap().body.unwrap(), "1");
+    again.close();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn exactly_one_of_64_swaps_of_the_same_version_wins() {
     on_both(|opened, _| async move {
         let first = opened.store.write(put("a", b"0")).await.unwrap().uuid;

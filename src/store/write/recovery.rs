@@ -60,10 +60,11 @@ fn rejection(why: &StorageError) -> WriteError {
 }
 
 impl Writer {
-    /// Blocks until storage has been reopened or every store handle has been dropped.
+    /// Blocks until storage has been reopened, or no more jobs can arrive.
     pub(super) fn recover_blocking(&mut self, mut why: StorageError) {
         let mut next = self.begin_recovery(&mut why);
         while let Some(until) = next {
+            self.refuse_jobs_if_closed();
             match self.queue.try_recv() {
                 Ok(job) => self.parked.reject(job, rejection(&why)),
                 Err(TryRecvError::Disconnected) => return,

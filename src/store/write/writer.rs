@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prometheus_client::metrics::counter::Counter;
@@ -90,13 +91,14 @@ impl Writer {
         writer
     }
 
-    /// Runs jobs on this thread until every store handle has been dropped.
+    /// Runs jobs on this thread until the store has been [closed](crate::Store::close), or every
+    /// handle has been dropped.
     pub fn run_blocking(self) {
         blocking::allow(|| self.run_all());
     }
 
     fn run_all(mut self) {
-        while let Some(first) = self.queue.blocking_recv() {
+        while let Some(first) = self.next_job() {
             self.begin();
             let committed = self.commit(first);
             if let Err(error) = self.publish(committed) {
@@ -109,10 +111,32 @@ impl Writer {
         {
             tracing::warn!(%error, "the latest writes stay in the write-ahead log");
         }
+        if self.shared.is_closed.load(Ordering::SeqCst) {
+            self.shared.engine.release();
+        }
+    }
+
+    /// Waits for a job. Once the store has been closed, it only returns those that are queued.
+    fn next_job(&mut self) -> Option<Job> {
+        if self.refuse_jobs_if_closed() {
+            self.queue.try_recv().ok()
+        } else {
+            self.queue.blocking_recv()
+        }
+    }
+
+    /// Closes the queue if the store has been closed, and tells whether it has.
+    pub(super) fn refuse_jobs_if_closed(&mut self) -> bool {
+        let is_closed = self.shared.is_closed.load(Ordering::SeqCst);
+        if is_closed {
+            self.queue.close();
+        }
+        is_closed
     }
 
     /// Runs jobs as an async task, for the single-threaded simulator. `pause` can delay a batch at
-    /// each [`Moment`] to imitate a slow disk or a busy machine.
+    /// each [`Moment`] to imitate a slow disk or a busy machine. It only ends when every handle
+    /// has been dropped.
     #[cfg(any(test, feature = "test-util"))]
     pub async fn run(mut self, mut pause: impl AsyncFnMut(Moment)) {
         while let Some(first) = self.queue.recv().await {

@@ -267,7 +267,7 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
         return skip("an upgrade needs the previous release; run: tests/long.sh upgrade");
     };
     let builds @ [old, new] = &[old, binary()];
-    // With the usual 60 s, a voter sometimes takes over a minute to exit; see KNOWN-ISSUES.md.
+    // A voter of 0.4.0 can take as long as this timeout to exit.
     let testbed = Testbed::clustered().set("quorum.timeout", "20s");
     let cluster = testbed.running(old.clone()).cluster(3).await;
     let mut nodes = cluster.nodes;

@@ -89,7 +89,7 @@ pub struct Rocks {
 struct OpenedDirectory {
     pinned: Pinned,
     /// RocksDB does not lock a read-only database, so we lock the directory ourselves.
-    _lock: File,
+    locked: File,
     watermark: Watermark,
 }
 
@@ -98,7 +98,7 @@ impl OpenedDirectory {
     fn lock(dir: &Path) -> Result<Self, StorageError> {
         let pinned = std::fs::create_dir_all(dir).and_then(|()| Pinned::open(dir));
         let pinned = pinned.map_err(dir::failed(dir))?;
-        Ok(Self { _lock: dir::lock(&pinned)?, watermark: Watermark::read(&pinned)?, pinned })
+        Ok(Self { locked: dir::lock(&pinned)?, watermark: Watermark::read(&pinned)?, pinned })
     }
 
     /// Tells the watermark that `commit` is durable.
@@ -595,6 +595,13 @@ impl Engine for Rocks {
 
     fn flush(&self) -> Result<(), StorageError> {
         self.flush_all()
+    }
+
+    fn release(&self) {
+        // Each attempt waits for a while. A step of a compaction can take longer than that.
+        while self.close().is_err() {}
+        // This only fails if the file system has no locks.
+        let _ = self.directory.lock().locked.unlock();
     }
 
     fn damage(&self) -> Option<StorageError> {
