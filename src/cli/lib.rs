@@ -350,7 +350,6 @@ fn without_client_options(command: clap::Command) -> clap::Command {
 }
 
 /// Parses the process arguments, runs the command and returns its exit status.
-#[must_use]
 pub fn main() -> ExitCode {
     let words: Vec<_> = std::env::args_os().skip(1).collect();
     if let Some((done, format)) = job::run_internal_step(&words) {

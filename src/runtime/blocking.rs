@@ -64,7 +64,6 @@ pub struct Pool {
 
 impl Pool {
     /// Starts no thread until there is work.
-    #[must_use]
     pub fn new(threads_max: usize) -> Self {
         Self { threads: Semaphore::new(threads_max).into(), open: Mutex::default() }
     }

@@ -95,13 +95,11 @@ impl Source for System {
 
 impl Clock {
     /// Returns the real system clock.
-    #[must_use]
     pub fn system() -> Self {
         Self::from_source(Arc::new(System))
     }
 
     /// Returns a clock backed by `source`, for the simulator and tests.
-    #[must_use]
     pub fn from_source(source: Arc<dyn Source>) -> Self {
         Self {
             origin: source.instant(),
@@ -112,7 +110,6 @@ impl Clock {
     }
 
     /// Returns wall time, which may jump in either direction.
-    #[must_use]
     pub fn now(&self) -> Timestamp {
         match self.set_origin.load(Relaxed) {
             0 => self.machine_time(),
@@ -121,7 +118,6 @@ impl Clock {
     }
 
     /// Returns what the machine's clock shows, regardless of [`Self::set`].
-    #[must_use]
     pub fn machine_time(&self) -> Timestamp {
         self.source.now()
     }
@@ -132,25 +128,21 @@ impl Clock {
     }
 
     /// Returns the time since this clock was made, including any for which the machine has slept.
-    #[must_use]
     pub fn elapsed(&self) -> Duration {
         self.instant() - self.origin + self.slept()
     }
 
     /// Returns how long the machine has been suspended since this clock was made.
-    #[must_use]
     pub fn slept(&self) -> Duration {
         self.source.slept().saturating_sub(self.slept_before)
     }
 
     /// Returns monotonic time. This is tokio's clock, so it is virtual in a paused runtime.
-    #[must_use]
     pub fn instant(&self) -> Instant {
         self.source.instant()
     }
 
     /// Returns the time until the next multiple of `period`, which is at most `period`.
-    #[must_use]
     pub fn until_tick(&self, period: Duration) -> Duration {
         let passed = (self.instant() - self.origin).as_nanos() % period.as_nanos().max(1);
         period.saturating_sub(Duration::from_nanos(u64::try_from(passed).unwrap_or_default()))
@@ -163,7 +155,6 @@ impl Clock {
     }
 
     /// Returns `N` cryptographically secure random bytes.
-    #[must_use]
     pub fn random<const N: usize>(&self) -> [u8; N] {
         let mut bytes = [0; N];
         self.source.fill(&mut bytes);
@@ -172,20 +163,17 @@ impl Clock {
 
     /// Returns a new actor id. Both clocks are mixed in because a virtual machine resumed from a
     /// snapshot also resumes its random state.
-    #[must_use]
     pub fn actor(&self, since: Instant) -> u64 {
         let nanos = u64::from((self.instant() - since).subsec_nanos());
         u64::from_le_bytes(self.random()) ^ self.now().micros() ^ (nanos << 32)
     }
 
     /// Returns a freshly seeded generator. Not for secrets.
-    #[must_use]
     pub fn rng(&self) -> StdRng {
         StdRng::from_seed(self.random())
     }
 
     /// Returns a new version 7 UUID (RFC 9562).
-    #[must_use]
     pub fn uuid(&self) -> Uuid {
         let (millis, mut random) = (self.now().micros() / 1000, [0; 10]);
         self.source.fill_id(&mut random);
@@ -200,7 +188,6 @@ impl TimeProvider for Clock {
 }
 
 /// Converts a timestamp for rustls.
-#[must_use]
 pub fn unix_time(now: Timestamp) -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_micros(now.micros()))
 }
@@ -220,14 +207,12 @@ pub struct Fixed {
 #[cfg(any(test, feature = "test-util"))]
 #[allow(clippy::expect_used, reason = "only tests use this")]
 impl Fixed {
-    #[must_use]
     /// Starts the wall clock at `now` microseconds since 1970.
     pub fn new(now: u64, seed: u64) -> Arc<Self> {
         Arc::new(Self::with(now, seed, None))
     }
 
     /// Like [`Self::new`], but also freezes monotonic time.
-    #[must_use]
     #[expect(clippy::disallowed_methods, reason = "the only place that reads monotonic time")]
     pub fn still(now: u64, seed: u64) -> Arc<Self> {
         Arc::new(Self::with(now, seed, Some(Instant::now())))

@@ -96,7 +96,6 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
 
 /// Whether a socket that listens on `own` can send to `to` right now. It cannot if `own` is a
 /// loopback address, is of the other IP version, or has been replaced by a new lease.
-#[must_use]
 pub fn can_reach(own: IpAddr, to: SocketAddr) -> bool {
     // Connecting a UDP socket only looks up the route and sends nothing.
     let own = SocketAddr::new(own, 0);
@@ -118,7 +117,6 @@ pub fn bind_outgoing() -> io::Result<UdpSocket> {
 }
 
 /// Converts `to` to the form that a socket bound to `own` expects.
-#[must_use]
 pub fn to_family_of(own: SocketAddr, to: SocketAddr) -> SocketAddr {
     match to {
         SocketAddr::V4(to) if own.is_ipv6() => (to.ip().to_ipv6_mapped(), to.port()).into(),
@@ -127,7 +125,6 @@ pub fn to_family_of(own: SocketAddr, to: SocketAddr) -> SocketAddr {
 }
 
 /// The inverse of [`to_family_of`].
-#[must_use]
 pub fn canonical(address: SocketAddr) -> SocketAddr {
     match address.ip().to_canonical() {
         IpAddr::V4(ip) => (ip, address.port()).into(),

@@ -87,7 +87,6 @@ pub(crate) fn of_entry<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> En
 }
 
 /// Like [`of_entry`], but serializes to a single line.
-#[must_use]
 pub fn of_line<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
     const BREAKS: [char; 2] = ['\n', '\r'];
     let mut envelope = of_entry(key, entry, form);

@@ -118,7 +118,6 @@ impl FromIterator<EngineEntry> for Changes {
 
 impl LostWrite {
     /// Whether the record under `key` is about the lost write `uuid`.
-    #[must_use]
     pub fn describes(key: &Key, uuid: Uuid) -> bool {
         parse_key(key).is_some_and(|(_, found)| found == uuid)
     }

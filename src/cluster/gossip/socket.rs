@@ -54,7 +54,6 @@ impl GossipSocket {
     }
 
     /// Returns the bound address, including the actual port.
-    #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.listening.address
     }

@@ -60,7 +60,6 @@ pub enum StreamKind {
 
 impl StreamKind {
     /// The `stream` label in metrics.
-    #[must_use]
     pub fn label(self) -> &'static str {
         match self {
             Self::Push => "push",
@@ -74,7 +73,6 @@ impl StreamKind {
     }
 
     /// Whether it can carry so much that it has to yield to the other streams.
-    #[must_use]
     pub fn is_bulk(self) -> bool {
         matches!(self, Self::Session | Self::CatchUp | Self::Offer)
     }

@@ -137,7 +137,6 @@ pub(super) fn hub_rejection(error: &ConnectionError) -> Option<PeerError> {
 }
 
 /// Sanitizes text from a peer by truncating it and replacing control characters.
-#[must_use]
 pub fn printable(text: &str) -> String {
     text.chars()
         .take(QUOTED_CHARS_MAX)

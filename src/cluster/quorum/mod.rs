@@ -198,7 +198,6 @@ impl QuorumLink {
 impl Quorum {
     /// Creates the handle of the node `me`. The caller must run the [`QuorumRunner`]. `syncing` says
     /// whether the node is in its initial sync.
-    #[must_use]
     pub fn new(
         store: &Store,
         me: &Member,

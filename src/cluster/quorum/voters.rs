@@ -97,7 +97,6 @@ impl Quorum {
     }
 
     /// Returns whether a connected member is fit, and not among those that are `syncing`.
-    #[must_use]
     pub fn has_fit_peer(&self, syncing: &BTreeSet<NodeId>) -> bool {
         let peers = self.0.peers.lock();
         peers.iter().any(|peer| !peer.channel.is_unfit() && !syncing.contains(&peer.channel.id))
@@ -137,7 +136,6 @@ impl Quorum {
     }
 
     /// Says why strong keys may have diverged, if this node knows of a reason.
-    #[must_use]
     pub fn divergence(&self) -> Option<String> {
         self.0.store.votes().copied_voter().map(|name| explain_divergence(&name))
     }

@@ -28,7 +28,6 @@ pub enum Causality {
 
 impl Ancestry {
     /// Returns the ancestry of the write `dot`, which overwrites `replaced`, live or dead.
-    #[must_use]
     pub fn after(replaced: Option<&Header>, dot: Dot) -> Self {
         let line = replaced.into_iter().flat_map(Header::line);
         Self(line.filter(|it| it.actor != dot.actor).take(ANCESTRY_ENTRIES_MAX).collect())
@@ -46,13 +45,11 @@ impl Ancestry {
     }
 
     /// The entries, newest first.
-    #[must_use]
     pub fn dots(&self) -> &[Dot] {
         &self.0
     }
 
     /// Whether older entries may have been left out.
-    #[must_use]
     pub fn is_full(&self) -> bool {
         self.0.len() == ANCESTRY_ENTRIES_MAX
     }
@@ -65,7 +62,6 @@ impl Header {
     }
 
     /// Returns how this write is related to `other`, a different write to the same key.
-    #[must_use]
     pub fn causality(&self, other: &Self) -> Causality {
         match self.line().find(|dot| dot.actor == other.dot.actor) {
             // A machine that was resumed from a snapshot can give two writes the same dot.

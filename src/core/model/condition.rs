@@ -82,13 +82,11 @@ pub struct Current<'a> {
 
 impl Condition {
     /// Whether [`Condition::holds`] needs the bytes of the value.
-    #[must_use]
     pub fn needs_body(&self) -> bool {
         matches!(self, Self::Expect(Expected::Json(_)) | Self::Tests(..))
     }
 
     /// Whether `uuid` is one of the versions that the condition expects.
-    #[must_use]
     pub fn expects(&self, uuid: Uuid) -> bool {
         match self {
             Self::Expect(Expected::Uuid(expected) | Expected::Version { uuid: expected, .. }) => {
@@ -103,7 +101,6 @@ impl Condition {
 
     /// Whether the key has moved past the expected timestamp, so the condition can never be met.
     /// `header` belongs to the current record, which may be deleted or expired.
-    #[must_use]
     pub fn is_past(&self, header: &Header) -> bool {
         match self {
             Self::Expect(Expected::Timestamp(at) | Expected::Version { timestamp: at, .. }) => {
@@ -114,7 +111,6 @@ impl Condition {
     }
 
     /// Evaluates the condition. Pass `None` if the key has no live value.
-    #[must_use]
     pub fn holds(&self, current: Option<Current<'_>>) -> bool {
         let named = |tags: &Tags| match tags {
             Tags::Any => current.is_some(),
@@ -134,7 +130,6 @@ impl Condition {
 
 impl Expected {
     /// For a `value` that does not match, says why if that is only a matter of form.
-    #[must_use]
     pub fn wrong_form(&self, value: &[u8]) -> Option<&'static str> {
         match self {
             Self::Json(json) if is_quoted(json.as_str().as_bytes(), value.trim_ascii()) => {

@@ -41,7 +41,6 @@ pub fn parse(text: &str) -> Result<Duration, DurationError> {
 
 /// Formats a duration in the largest unit that divides it evenly, ignoring fractions of a
 /// millisecond. The inverse of [`parse`].
-#[must_use]
 pub fn format(duration: Duration) -> String {
     let millis = duration.as_millis();
     for (unit, size) in [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000)] {

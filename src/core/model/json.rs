@@ -44,7 +44,6 @@ pub fn checked(bytes: &[u8]) -> Result<&RawValue, serde_json::Error> {
 }
 
 /// Whether valid JSON stays within [`DEPTH_MAX`] when embedded `levels` deep in another document.
-#[must_use]
 pub fn fits_into(text: &str, levels: usize) -> bool {
     check_structure(text, DEPTH_MAX.saturating_sub(levels)).is_ok()
 }
@@ -87,13 +86,11 @@ impl Text {
 
     /// Wraps a value taken from a document that has already passed [`check`]. Comparisons are
     /// meaningless for any other input.
-    #[must_use]
     pub fn of_checked(bytes: Bytes) -> Self {
         Self(bytes)
     }
 
     /// The text without surrounding whitespace.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).unwrap_or_default().trim()
     }
@@ -101,7 +98,6 @@ impl Text {
     /// Whether `bytes` is valid JSON for the same value, ignoring member order and string escaping.
     /// Numbers are compared exactly: `1`, `1.0` and `1e0` are equal, but two integers that round to
     /// the same float are not.
-    #[must_use]
     pub fn equals(&self, bytes: &[u8]) -> bool {
         // Fast path: the bytes are usually identical.
         self.0 == bytes

@@ -89,39 +89,33 @@ impl Key {
     }
 
     /// The key as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Whether the key is under `strong/`.
-    #[must_use]
     pub fn is_strong(&self) -> bool {
         self.0.strip_prefix(STRONG).is_some_and(|rest| rest.starts_with('/'))
     }
 
     /// Whether the key is `.kvs` or below it. Nodes keep their own records there, out of the clients'
     /// reach.
-    #[must_use]
     pub fn is_internal(&self) -> bool {
         Self::names_internal(self.as_bytes())
     }
 
     /// Like [`Self::is_internal`], for the bytes of a key or a prefix.
-    #[must_use]
     pub fn names_internal(path: &[u8]) -> bool {
         matches!(path.strip_prefix(b".kvs"), Some([] | [b'/', ..]))
     }
 
     /// Returns `strong/@NAME/` if the key is below that. The keys of such a group can be changed
     /// together.
-    #[must_use]
     pub fn group(&self) -> Option<&str> {
         group_of(&self.0)
     }
 
     /// The bytes that determine the sort order.
-    #[must_use]
     pub fn as_bytes(&self) -> &[u8] {
         self.0.as_bytes()
     }
@@ -173,45 +167,38 @@ impl Prefix {
     }
 
     /// The empty prefix, which covers every key.
-    #[must_use]
     pub fn all() -> Self {
         Self(Arc::from(""))
     }
 
     /// The prefix that covers the strong keys.
-    #[must_use]
     pub fn strong() -> Self {
         Self(Arc::from(STRONG))
     }
 
     /// Whether it covers nothing but strong keys.
-    #[must_use]
     pub fn is_strong(&self) -> bool {
         self.0.split('/').next() == Some(STRONG)
     }
 
     /// The prefix as text, without a trailing `/`.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Whether this prefix covers `key`.
-    #[must_use]
     pub fn covers(&self, key: &Key) -> bool {
         let rest = key.as_str().strip_prefix(self.as_str());
         self.0.is_empty() || rest.is_some_and(|rest| rest.starts_with('/'))
     }
 
     /// Whether `key` is under this prefix or has its name. Tokens and watches cover both.
-    #[must_use]
     pub fn names_or_covers(&self, key: &Key) -> bool {
         self.as_str() == key.as_str() || self.covers(key)
     }
 
     /// Returns the immediate subdirectory that contains `key`, or `None` if `key` is a direct
     /// child. The key must be under this prefix.
-    #[must_use]
     pub fn directory(&self, key: &Key) -> Option<Key> {
         let begin = if self.0.is_empty() { 0 } else { self.0.len() + 1 };
         let end = begin + key.as_str().get(begin..)?.find('/')?;
@@ -219,13 +206,11 @@ impl Prefix {
     }
 
     /// The inclusive lower bound of the key range.
-    #[must_use]
     pub fn first(&self) -> Vec<u8> {
         if self.0.is_empty() { Vec::new() } else { [self.0.as_bytes(), b"/"].concat() }
     }
 
     /// The exclusive upper bound of the key range, or `None` if it is unbounded.
-    #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
         if self.0.is_empty() {
             return None;
@@ -261,38 +246,32 @@ pub struct TextPrefix(Arc<str>);
 
 impl TextPrefix {
     /// The prefix as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Whether it covers nothing but strong keys.
-    #[must_use]
     pub fn is_strong(&self) -> bool {
         self.0.split_once('/').is_some_and(|(first, _)| first == STRONG)
     }
 
     /// Returns the [group](Key::group) that all of its keys are in, if there is one.
-    #[must_use]
     pub fn group(&self) -> Option<&str> {
         group_of(&self.0)
     }
 
     /// Whether the key of some [group](Key::group) could start with this text.
-    #[must_use]
     pub fn may_cover_groups(&self) -> bool {
         let groups = format!("{STRONG}/@");
         groups.starts_with(self.as_str()) || self.0.starts_with(&groups)
     }
 
     /// Whether `key` starts with this text.
-    #[must_use]
     pub fn covers(&self, key: &Key) -> bool {
         key.as_str().starts_with(self.as_str())
     }
 
     /// The exclusive upper bound of the key range, or `None` if it is unbounded.
-    #[must_use]
     pub fn end(&self) -> Option<Vec<u8>> {
         // UTF-8 has no byte 0xFF, so this cannot overflow.
         let (last, rest) = self.0.as_bytes().split_last()?;

@@ -35,25 +35,21 @@ pub struct NodeId(#[serde(with = "uuid::serde::compact")] Uuid);
 
 impl NodeId {
     /// Creates an id from an integer.
-    #[must_use]
     pub fn from_u128(bits: u128) -> Self {
         Self(Uuid::from_u128(bits))
     }
 
     /// The inverse of [`NodeId::as_bytes`].
-    #[must_use]
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(Uuid::from_bytes(bytes))
     }
 
     /// The UUID in RFC 9562 byte order.
-    #[must_use]
     pub fn as_bytes(&self) -> &[u8; 16] {
         self.0.as_bytes()
     }
 
     /// The id as a UUID.
-    #[must_use]
     pub fn uuid(&self) -> Uuid {
         self.0
     }
@@ -90,7 +86,6 @@ pub enum MemberState {
 
 impl MemberState {
     /// Whether the member is alive or suspect.
-    #[must_use]
     pub fn is_up(self) -> bool {
         matches!(self, Self::Alive | Self::Suspect)
     }
@@ -163,7 +158,6 @@ impl Member {
     }
 
     /// Whether the two members have a gossip or peer address in common and so cannot both run.
-    #[must_use]
     pub fn shares_address(&self, other: &Self) -> bool {
         // All members that advertise no IP address look alike, wherever they run.
         let is_same = |ours: SocketAddr, theirs| {
@@ -358,7 +352,6 @@ pub struct SyncResult {
 
 impl SyncResult {
     /// Creates a result that contains only an error.
-    #[must_use]
     pub fn failed(id: NodeId, error: &str) -> Self {
         Self {
             id,

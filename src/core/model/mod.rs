@@ -36,7 +36,6 @@ pub use version::{Dot, Version};
 pub struct Invalid(pub(crate) &'static str);
 
 /// Truncates untrusted input to 64 characters for use in an error message.
-#[must_use]
 pub fn shown(text: &str) -> String {
     text.chars().take(64).collect()
 }
@@ -45,7 +44,6 @@ pub fn shown(text: &str) -> String {
 ///
 /// Ordinary quotes are not enough: a reader copies what is between two backticks, and the text
 /// may have its own. So this uses `$'...'`, with octal escapes for all but the plainest characters.
-#[must_use]
 pub fn quoted(text: &str) -> String {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._/@:+".contains(&byte);
     if !text.is_empty() && text.bytes().all(is_plain) {

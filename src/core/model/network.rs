@@ -4,7 +4,6 @@ use std::net::{IpAddr, Ipv6Addr};
 
 /// Returns the address that limits are tracked under. IPv4 addresses are used as they are. IPv6
 /// addresses are reduced to their /64, since a client typically controls the whole network.
-#[must_use]
 pub fn client_network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => {

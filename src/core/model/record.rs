@@ -62,25 +62,21 @@ impl ContentType {
     }
 
     /// `application/octet-stream`, the default when a client sends no content type.
-    #[must_use]
     pub fn octet_stream() -> Self {
         Self("application/octet-stream".into())
     }
 
     /// `application/json`.
-    #[must_use]
     pub fn json() -> Self {
         Self("application/json".into())
     }
 
     /// The type as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
     /// Whether it is `application/json` or a `+json` type (RFC 6839), with any parameters.
-    #[must_use]
     pub fn is_json(&self) -> bool {
         let essence = self.0.split(';').next().unwrap_or_default().trim();
         let suffix = essence.rsplit_once('+').map_or("", |(_, suffix)| suffix);
@@ -88,7 +84,6 @@ impl ContentType {
     }
 
     /// `text/plain; charset=utf-8`.
-    #[must_use]
     pub fn text() -> Self {
         Self("text/plain; charset=utf-8".into())
     }
@@ -133,13 +128,11 @@ impl Content {
     }
 
     /// Describes the value `bytes` by its size and hash.
-    #[must_use]
     pub fn value(content_type: ContentType, bytes: &[u8]) -> Self {
         Self::Value { content_type, size: bytes.len() as u64, hash: blake3::hash(bytes).into() }
     }
 
     /// The length of the value in bytes; zero for a tombstone.
-    #[must_use]
     pub fn size(&self) -> u64 {
         match self {
             Self::Tombstone => 0,
@@ -194,7 +187,6 @@ impl Header {
     /// is commutative, associative and idempotent: nodes converge no matter how often or in which
     /// order records arrive (Shapiro et al., "Conflict-free Replicated Data Types", 2011). Expiry
     /// plays no part, because it depends on the local clock.
-    #[must_use]
     pub fn beats(&self, current: Option<&Self>) -> bool {
         current.is_none_or(|other| {
             self.version.cmp(&other.version).then_with(|| self.hash().cmp(&other.hash())).is_gt()
@@ -202,14 +194,12 @@ impl Header {
     }
 
     /// Whether the record is neither a tombstone nor expired at `now`.
-    #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
         matches!(self.content, Content::Value { .. }) && self.expires_at.is_none_or(|at| now < at)
     }
 
     /// Whether this write replaced the live value `old` with the same bytes. A put that does so
     /// counts too.
-    #[must_use]
     pub fn is_touch_of(&self, old: &Self) -> bool {
         self.parent == Some(old.version.uuid)
             && self.content == old.content
@@ -218,7 +208,6 @@ impl Header {
 
     /// Hashes all fields with BLAKE3. Each field has a fixed width or a length prefix, so different
     /// headers never produce the same input.
-    #[must_use]
     pub fn hash(&self) -> RecordHash {
         let mut fields = Vec::with_capacity(HASHED_BYTES_USUAL);
         let number = |fields: &mut Vec<u8>, n: u64| fields.extend_from_slice(&n.to_le_bytes());
@@ -275,7 +264,6 @@ pub struct Receipt {
 
 impl Receipt {
     /// Describes the write with `header`, which has `replaced` a live value or none.
-    #[must_use]
     pub fn new(header: &Header, replaced: Option<&Header>, patched: Option<Bytes>) -> Self {
         Self {
             uuid: header.version.uuid,
@@ -303,7 +291,6 @@ pub struct Record {
 impl Record {
     /// Whether the body matches the size and hash in the header. Check this before merging a record
     /// from a peer.
-    #[must_use]
     pub fn is_intact(&self) -> bool {
         match &self.header.content {
             Content::Tombstone => self.body.is_empty(),

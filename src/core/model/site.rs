@@ -43,57 +43,48 @@ pub struct SiteNumber(u32);
 
 impl SiteNumber {
     /// Returns `None` if the number is out of range.
-    #[must_use]
     pub fn new(number: u64) -> Option<Self> {
         u32::try_from(number).ok().filter(|number| *number <= NUMBER_MAX).map(Self)
     }
 
     /// The number itself.
-    #[must_use]
     pub fn get(self) -> u64 {
         self.0.into()
     }
 
     /// Makes an id for a new site from random bytes. Unlike a member's, it is a version 8 UUID.
-    #[must_use]
     pub fn new_id(random: [u8; 16]) -> NodeId {
         NodeId::from_bytes(uuid::Builder::from_custom_bytes(random).into_uuid().into_bytes())
     }
 
     /// The number in `id`, which has to be a site's.
-    #[must_use]
     pub fn within(id: NodeId) -> Self {
         let [a, b, c, ..] = *id.as_bytes();
         Self(u32::from_be_bytes([0, a, b, c]) & NUMBER_MAX)
     }
 
     /// The site that has this id, or `None` for a member.
-    #[must_use]
     pub fn of_node(id: NodeId) -> Option<Self> {
         (id.uuid().get_version_num() == 8).then(|| Self::within(id))
     }
 
     /// The site that writes under this actor, or `None` for a member or a register.
-    #[must_use]
     pub fn of_actor(actor: u64) -> Option<Self> {
         Self::new(actor.checked_sub(SITE_ACTOR)? >> ACTOR_BITS)
     }
 
     /// The site whose report is stored under `key`, if any.
-    #[must_use]
     pub fn of_report(key: &Key) -> Option<Self> {
         key.as_str().strip_prefix(LOST)?.split_once('/')?.0.parse().ok()
     }
 
     /// The actor of this site that ends in these `bits`.
-    #[must_use]
     pub fn actor(self, bits: u64) -> u64 {
         SITE_ACTOR | u64::from(self.0) << ACTOR_BITS | (bits % (1 << ACTOR_BITS))
     }
 
     /// Makes an actor that is greater than the `previous` one, if that was this site's. The clock, in
     /// `minutes` since 2026, also puts it above those that a rolled-back disk has forgotten.
-    #[must_use]
     pub fn actor_after(self, previous: u64, minutes: u64, random: u64) -> u64 {
         let next = if Self::of_actor(previous) == Some(self) { serial(previous) + 1 } else { 0 };
         // A wild clock must not use up the serial numbers.
@@ -102,19 +93,16 @@ impl SiteNumber {
     }
 
     /// Whether [`Self::actor_after`] has nothing greater to offer.
-    #[must_use]
     pub fn is_last_actor(actor: u64) -> bool {
         serial(actor) == SERIAL_MAX
     }
 
     /// All actors that this site can have.
-    #[must_use]
     pub fn actors(self) -> RangeInclusive<u64> {
         self.actor(0)..=self.actor(u64::MAX)
     }
 
     /// Where this site's reports of lost writes are stored.
-    #[must_use]
     pub fn lost_prefix(self) -> Prefix {
         Prefix::parse(&format!("{LOST}{self}")).unwrap_or_else(|_| unreachable!("it is valid"))
     }
@@ -171,13 +159,11 @@ pub struct HubAddress(String);
 
 impl HubAddress {
     /// Whether the packets have to travel over a WebSocket.
-    #[must_use]
     pub fn is_url(&self) -> bool {
         self.0.contains("://")
     }
 
     /// `host:port`, or a URL without a trailing `/`.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -254,13 +240,11 @@ pub type KeyRange = std::ops::Range<Bytes>;
 pub const ALL_KEYS: KeyRange = Bytes::new()..Bytes::from_static(END);
 
 /// The range that contains only `key`.
-#[must_use]
 pub fn only(key: &[u8]) -> KeyRange {
     Bytes::copy_from_slice(key)..[key, &[0]].concat().into()
 }
 
 /// The range of the keys below `prefix`, which has no trailing `/`.
-#[must_use]
 pub fn below(prefix: &str) -> KeyRange {
     if prefix.is_empty() {
         ALL_KEYS
@@ -270,7 +254,6 @@ pub fn below(prefix: &str) -> KeyRange {
 }
 
 /// As in a token, a prefix also covers the key of that name.
-#[must_use]
 pub fn covers(prefix: &str, path: &str) -> bool {
     let rest = path.strip_prefix(prefix);
     prefix.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -310,13 +293,11 @@ impl SiteScope {
     }
 
     /// The prefixes that it may read, besides those that it may write.
-    #[must_use]
     pub fn read(&self) -> &[Prefix] {
         &self.read
     }
 
     /// The prefixes that it may write.
-    #[must_use]
     pub fn write(&self) -> &[Prefix] {
         &self.write
     }
@@ -327,7 +308,6 @@ impl SiteScope {
     }
 
     /// Whether this scope allows all that `other` does.
-    #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
         let is_writable =
             |it: &Prefix| self.write.iter().any(|own| covers(own.as_str(), it.as_str()));
@@ -360,13 +340,11 @@ impl SiteScope {
     }
 
     /// Whether the site's clients may read `key`.
-    #[must_use]
     pub fn reads(&self, key: &Key) -> bool {
         self.reads_all(key.as_str()) && !is_withheld(key)
     }
 
     /// Whether the site's clients may write `key`.
-    #[must_use]
     pub fn writes(&self, key: &Key) -> bool {
         self.write.iter().any(|prefix| covers(prefix.as_str(), key.as_str())) && !is_withheld(key)
     }
@@ -385,7 +363,6 @@ pub struct Share {
 
 impl Share {
     /// The share of the site that has this id and scope.
-    #[must_use]
     pub fn new(site: NodeId, scope: SiteScope) -> Self {
         let covered = |prefix: &str| [only(prefix.as_bytes()), below(prefix)];
         let mut ranges: rangemap::RangeSet<_> = scope.prefixes().flat_map(covered).collect();
@@ -397,13 +374,11 @@ impl Share {
     }
 
     /// The site's number.
-    #[must_use]
     pub fn number(&self) -> SiteNumber {
         SiteNumber::within(self.site)
     }
 
     /// The ranges in which the site writes.
-    #[must_use]
     pub fn writable_ranges(&self) -> rangemap::RangeSet<Bytes> {
         Self::new(self.site, SiteScope { read: Vec::new(), write: self.scope.write.clone() }).ranges
     }
@@ -413,31 +388,26 @@ impl Share {
     }
 
     /// Whether the site holds `key`.
-    #[must_use]
     pub fn holds(&self, key: &Key) -> bool {
         self.scope.reads(key) || self.is_report(key)
     }
 
     /// Whether `range` is not empty, and the site holds all of it.
-    #[must_use]
     pub fn holds_all(&self, range: &KeyRange) -> bool {
         !range.is_empty() && self.ranges.get(&range.start).is_some_and(|own| range.end <= own.end)
     }
 
     /// Whether the site writes under this actor.
-    #[must_use]
     pub fn owns(&self, actor: u64) -> bool {
         SiteNumber::of_actor(actor) == Some(self.number())
     }
 
     /// Whether a hub takes the site's records for `key`. Only a quorum writes strong keys.
-    #[must_use]
     pub fn may_write(&self, key: &Key) -> bool {
         (self.scope.writes(key) && !key.is_strong()) || self.is_report(key)
     }
 
     /// Whether a hub takes this record from the site.
-    #[must_use]
     pub fn may_push(&self, key: &Key, header: &Header) -> bool {
         header.origin == self.site && self.owns(header.dot.actor) && self.may_write(key)
     }
@@ -468,13 +438,11 @@ pub struct SiteRecord {
 
 impl SiteRecord {
     /// The number in the site's id and actors.
-    #[must_use]
     pub fn number(&self) -> SiteNumber {
         SiteNumber::within(self.id)
     }
 
     /// Describes the settings in which this record differs from the `current` one.
-    #[must_use]
     pub fn changes_from(&self, current: &Self) -> Vec<String> {
         fn list(items: &[impl fmt::Display]) -> String {
             items.iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ")

@@ -74,7 +74,6 @@ pub enum VoterState {
 
 impl QuorumStatus {
     /// The number of voters that are voting.
-    #[must_use]
     pub fn voting(&self) -> usize {
         self.voters.iter().filter(|voter| voter.state == VoterState::Voting).count()
     }

@@ -35,19 +35,16 @@ impl Timestamp {
     }
 
     /// Returns the whole seconds since the epoch.
-    #[must_use]
     pub const fn seconds(self) -> u64 {
         self.0 / 1_000_000
     }
 
     /// Like [`Self::new`], but clamps to [`Self::MAX`].
-    #[must_use]
     pub const fn saturating(micros: u64) -> Self {
         if micros < Self::MAX.0 { Self(micros) } else { Self::MAX }
     }
 
     /// Microseconds since the Unix epoch.
-    #[must_use]
     pub fn micros(self) -> u64 {
         self.0
     }
@@ -73,19 +70,16 @@ impl Timestamp {
     }
 
     /// The time elapsed since `earlier`, saturating at zero.
-    #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
     /// The absolute difference between two timestamps.
-    #[must_use]
     pub fn distance(self, other: Self) -> Duration {
         Duration::from_micros(self.0.abs_diff(other.0))
     }
 
     /// Formats as RFC 3339 in UTC with six decimals, as used in the API's `at` and `*_at` fields.
-    #[must_use]
     pub fn rfc3339(self) -> String {
         let micros = i64::try_from(self.0).unwrap_or(i64::MAX);
         jiff::Timestamp::from_microsecond(micros)
@@ -94,7 +88,6 @@ impl Timestamp {
 
     /// Parses RFC 3339 with any offset, truncating to microseconds. Returns `None` if the input is
     /// malformed or out of range.
-    #[must_use]
     pub fn from_rfc3339(text: &str) -> Option<Self> {
         let time: jiff::Timestamp = text.parse().ok()?;
         Self::new(u64::try_from(time.as_microsecond()).ok()?).ok()

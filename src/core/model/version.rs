@@ -24,7 +24,6 @@ pub struct Dot {
 
 impl Dot {
     /// A `counter` of 0 counts as 1.
-    #[must_use]
     pub fn new(actor: u64, counter: u64) -> Self {
         Self { actor, counter: NonZeroU64::new(counter).unwrap_or(NonZeroU64::MIN) }
     }

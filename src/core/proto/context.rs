@@ -59,7 +59,6 @@ impl StepLite for Dot {
 
 impl Run {
     /// An actor's writes from its first to `last`.
-    #[must_use]
     pub fn up_to(last: Dot) -> Self {
         Self(Dot::new(last.actor, 1), last)
     }
@@ -94,19 +93,16 @@ impl From<SiteNumber> for Run {
 
 impl CausalContext {
     /// Returns whether the write has been seen.
-    #[must_use]
     pub fn contains(&self, dot: Dot) -> bool {
         self.0.contains(&dot)
     }
 
     /// Returns whether every write of `run` has been seen.
-    #[must_use]
     pub fn covers(&self, Run(first, last): Run) -> bool {
         self.0.get(&first).is_some_and(|run| *run.end() >= last)
     }
 
     /// Returns the highest counter of `actor`, or 0.
-    #[must_use]
     pub fn last(&self, actor: u64) -> u64 {
         let mut runs = self.within(Run::of_actors(actor..=actor));
         runs.next_back().map_or(0, |Run(_, last)| last.counter.get())
@@ -140,7 +136,6 @@ impl CausalContext {
     }
 
     /// Returns whether adding `run` would only extend or join existing runs.
-    #[must_use]
     pub fn touches(&self, run: Run) -> bool {
         self.0.overlaps(&run.widened())
     }
@@ -173,25 +168,21 @@ impl CausalContext {
     }
 
     /// Returns the number of runs.
-    #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
     /// Returns whether there are no dots.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Returns the number of dots.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.runs().map(Run::count).fold(0, u64::saturating_add)
     }
 
     /// Computes the hash of each bucket.
-    #[must_use]
     pub fn sums(&self) -> Sums {
         Sums(buckets().map(|bucket| self.sum(bucket)).collect())
     }

@@ -23,7 +23,6 @@ pub type ShortId = [u8; 8];
 
 impl Element {
     /// Returns the first eight bytes.
-    #[must_use]
     pub fn short(&self) -> ShortId {
         self.0.first_chunk().copied().unwrap_or_default()
     }
@@ -72,7 +71,6 @@ impl Sum {
     }
 
     /// Returns the low 128 bits, which can be combined with wrapping addition.
-    #[must_use]
     pub fn low(&self) -> u128 {
         let [a, b, ..] = self.words;
         u128::from(a) | (u128::from(b) << 64)
@@ -80,7 +78,6 @@ impl Sum {
 
     /// Computes an id for a key range with this sum. The hash needs no key, because the sum is
     /// already unpredictable.
-    #[must_use]
     pub fn id_between(&self, from: &[u8], to: &[u8]) -> ShortId {
         let mut hasher = blake3::Hasher::new();
         for word in self.words.iter().chain([&self.count, &(from.len() as u64)]) {
@@ -92,7 +89,6 @@ impl Sum {
 
     /// Hashes the sum. Within a cluster, equal record sets have equal fingerprints. Users see this
     /// value, so it must be stable across releases.
-    #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_derive_key("kvs 2026-11 fingerprint v1");
         for word in self.words {
@@ -179,14 +175,12 @@ pub struct ElementKey {
 
 impl ElementKey {
     /// Derives the BLAKE3 keys from the cluster's Merkle key.
-    #[must_use]
     pub fn new(merkle_key: &[u8; 32]) -> Self {
         Self::with_level_bits(merkle_key, LEVEL_BITS)
     }
 
     /// Like [`Self::new`], but with a fan-out of `2^level_bits`, which must be at least 2. Tests
     /// use this to get deep trees.
-    #[must_use]
     pub fn with_level_bits(merkle_key: &[u8; 32], level_bits: u32) -> Self {
         Self {
             element: blake3::derive_key("kvs 2026-11 digest element v1", merkle_key),
@@ -196,7 +190,6 @@ impl ElementKey {
     }
 
     /// Computes the element for a record.
-    #[must_use]
     pub fn element(&self, key: &[u8], hash: &RecordHash) -> Element {
         let mut hasher = blake3::Hasher::new_keyed(&self.element);
         hasher.update(hash);
@@ -205,7 +198,6 @@ impl ElementKey {
     }
 
     /// Computes a key's place in the tree. The key doesn't have to be stored.
-    #[must_use]
     pub fn place(&self, key: &[u8]) -> TreePlace {
         let hash: [u8; 32] = blake3::keyed_hash(&self.place, key).into();
         let [bits, short, ..] = words(&hash);

@@ -53,7 +53,6 @@ pub type ReadLeaf<'a, S, E> = dyn FnMut(&[u8], Option<&[u8]>) -> Result<S, E> + 
 
 impl<S: Total> MerkleTree<S> {
     /// Creates an empty tree.
-    #[must_use]
     pub fn new(key: ElementKey) -> Self {
         Self { levels: Vec::new(), root: S::default(), key }
     }
@@ -251,13 +250,11 @@ impl<S: Total> MerkleTree<S> {
     }
 
     /// Returns the sum of all records.
-    #[must_use]
     pub fn root(&self) -> S {
         self.root
     }
 
     /// Returns the number of levels, which is 0 if no stored key is a boundary.
-    #[must_use]
     pub fn height(&self) -> u8 {
         u8::try_from(self.levels.len()).unwrap_or(LEVEL_MAX)
     }
@@ -345,7 +342,6 @@ impl<S: Total> MerkleTree<S> {
     }
 
     /// Counts the boundaries of `level` strictly inside the range, stopping at `most`.
-    #[must_use]
     pub fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
         self.boundaries_inside(level, from, to).take(most).count()
     }

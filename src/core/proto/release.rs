@@ -29,7 +29,6 @@ impl Protocols {
     }
 
     /// Returns the newest protocol in both ranges.
-    #[must_use]
     pub fn shared_with(self, other: Self) -> Option<u32> {
         self.newest_first().find(|number| (other.oldest..=other.newest).contains(number))
     }

@@ -73,7 +73,6 @@ impl fmt::Debug for Seal {
 
 impl Seal {
     /// Creates a cipher for `key` in the given cluster.
-    #[must_use]
     pub fn new(key: &[u8; 32], cluster_id: Uuid) -> Self {
         let derived = blake3::derive_key(KEY_ID_CONTEXT, key);
         let key_id = derived.first_chunk().copied().unwrap_or_default();
@@ -122,13 +121,11 @@ pub struct Keyring(Vec<Seal>);
 
 impl Keyring {
     /// Creates a keyring containing only the key from the secret file.
-    #[must_use]
     pub fn first(secret: &Secret) -> Self {
         Self::new(&KeysInUse::only(secret.gossip_key()), secret.cluster_id())
     }
 
     /// Creates a keyring for the given cluster.
-    #[must_use]
     pub fn new(keys: &KeysInUse, cluster_id: Uuid) -> Self {
         let all = [&keys.seals].into_iter().chain(&keys.others);
         Self(all.map(|key| Seal::new(&key.0, cluster_id)).collect())

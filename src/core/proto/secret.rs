@@ -37,7 +37,6 @@ pub struct Secret {
 
 impl Secret {
     /// Creates the secrets for a new cluster from 64 random bytes.
-    #[must_use]
     pub fn from_entropy(bytes: [u8; 64]) -> Self {
         let mut gossip_key = [0; 32];
         let mut secret = [0; 32];
@@ -73,7 +72,6 @@ impl Secret {
     }
 
     /// Renders the secret file, including an explanatory comment.
-    #[must_use]
     pub fn to_text(&self) -> String {
         let gossip_key = STANDARD.encode(self.gossip_key.0);
         let secret = STANDARD.encode(self.secret);
@@ -83,7 +81,6 @@ impl Secret {
     }
 
     /// Returns the file's gossip key, which the cluster may since have rotated.
-    #[must_use]
     pub fn gossip_key(&self) -> GossipKey {
         self.gossip_key
     }
@@ -95,7 +92,6 @@ impl Secret {
     }
 
     /// Derives the public cluster id, a version 8 UUID (RFC 9562, section 5.8).
-    #[must_use]
     pub fn cluster_id(&self) -> Uuid {
         let derived = blake3::derive_key(CLUSTER_ID_CONTEXT, &self.secret);
         let bytes = derived.first_chunk().copied().unwrap_or_default();
@@ -103,13 +99,11 @@ impl Secret {
     }
 
     /// Derives the key that peers use to authenticate each other.
-    #[must_use]
     pub fn peer_key(&self) -> PeerKey {
         PeerKey(blake3::derive_key(PEER_KEY_CONTEXT, &self.secret))
     }
 
     /// Derives the input for [`ElementKey`](super::element::ElementKey).
-    #[must_use]
     pub fn merkle_key(&self) -> [u8; 32] {
         blake3::derive_key(MERKLE_KEY_CONTEXT, &self.secret)
     }
@@ -131,7 +125,6 @@ pub enum Side {
 impl PeerKey {
     /// Computes the proof for `side` from a connection's TLS exporter (RFC 8446, section 7.5). It
     /// is only valid on that connection, and compares in constant time.
-    #[must_use]
     pub fn proof(&self, side: Side, exported: &[u8; 32]) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         hasher.update(exported).update(&[side as u8]).finalize()

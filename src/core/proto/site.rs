@@ -60,7 +60,6 @@ pub struct Join {
 
 impl Join {
     /// The public part of the join string. The secret follows it, in unpadded base64url.
-    #[must_use]
     pub fn prefix(&self) -> String {
         let mut bytes = wire::encode(self);
         bytes.extend(blake3::hash(&bytes).as_bytes().iter().take(JOIN_CHECK_BYTES));
@@ -68,7 +67,6 @@ impl Join {
     }
 
     /// The join string: one line without spaces.
-    #[must_use]
     pub fn to_text(&self) -> String {
         self.prefix() + &URL_SAFE_NO_PAD.encode(self.secret)
     }
@@ -103,7 +101,6 @@ impl Join {
     }
 
     /// The key of the site's own Merkle tree. No other node knows it, so none can unbalance it.
-    #[must_use]
     pub fn merkle_key(&self) -> [u8; 32] {
         blake3::derive_key("kvs 2026 site digest key, format 1", &self.secret)
     }
@@ -283,14 +280,12 @@ pub struct Offer {
 
 impl Offer {
     /// Estimates the encoded size.
-    #[must_use]
     pub fn size(&self) -> usize {
         let value_bytes = self.body.as_ref().map_or(0, Bytes::len);
         wire::record_bytes(self.key.as_bytes().len(), value_bytes as u64)
     }
 
     /// Whether the value, if there is one, matches the header.
-    #[must_use]
     pub fn is_intact(&self) -> bool {
         is_intact(&self.header, self.body.clone())
     }
@@ -315,7 +310,6 @@ pub struct HeldRecord {
 
 impl HeldRecord {
     /// Describes a record.
-    #[must_use]
     pub fn of(key: Key, header: &Header) -> Self {
         let id = header.hash().first_chunk().copied().unwrap_or_default();
         Self { key, id, dot: header.dot }
@@ -391,13 +385,11 @@ impl From<Offer> for Difference {
 
 impl Difference {
     /// See [`Offer::is_intact`].
-    #[must_use]
     pub fn is_intact(&self) -> bool {
         self.held.as_ref().is_none_or(|(header, body)| is_intact(header, body.clone()))
     }
 
     /// Estimates the encoded size.
-    #[must_use]
     pub fn size(&self) -> usize {
         let body = self.held.as_ref().and_then(|(_, body)| body.as_ref());
         wire::record_bytes(self.key.as_bytes().len(), body.map_or(0, Bytes::len) as u64)
@@ -487,13 +479,11 @@ pub enum SiteFault {
 
 impl SiteFault {
     /// Whether it keeps the site from storing anything.
-    #[must_use]
     pub fn is_of_disk(&self) -> bool {
         matches!(self, Self::DiskFailing | Self::DiskFull)
     }
 
     /// The follower's report that it is about, if any.
-    #[must_use]
     pub fn report(&self) -> Option<&Key> {
         match self {
             Self::FollowerStopped(_, key) | Self::FollowerFailed(_, key) => Some(key),

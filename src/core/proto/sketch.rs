@@ -57,14 +57,12 @@ pub struct SetDifference {
 
 impl Sketch {
     /// Creates an empty sketch. `symbols` is clamped to between 1 and [`SYMBOLS_MAX`].
-    #[must_use]
     pub fn new(symbols: usize) -> Self {
         Self(vec![Symbol::default(); symbols.clamp(1, SYMBOLS_MAX)])
     }
 
     /// Returns the size that almost always decodes a difference of `elements`, or `None` if that
     /// exceeds the limit.
-    #[must_use]
     pub fn symbols_for(elements: u64) -> Option<usize> {
         let elements = elements.min(SYMBOLS_MAX as u64);
         let symbols = elements + elements * 9 / 25 + 3 * elements.isqrt() + 2;
@@ -72,7 +70,6 @@ impl Sketch {
     }
 
     /// Returns the number of symbols.
-    #[must_use]
     pub fn symbols(&self) -> usize {
         self.0.len()
     }
@@ -127,7 +124,6 @@ impl Sketch {
 
     /// Encodes the set size, followed by each symbol. Counts are stored relative to their expected
     /// value.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let total = self.0.first().map_or(0, |symbol| symbol.count);
         let mut bytes = Vec::with_capacity(8 + self.0.len() * (SYMBOL_BYTES + 1));
@@ -141,7 +137,6 @@ impl Sketch {
     }
 
     /// Parses the output of [`Self::encode`]. Returns `None` if it is invalid.
-    #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let total = take_number(&mut bytes)?;
         let mut symbols = Vec::new();

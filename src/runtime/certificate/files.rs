@@ -18,7 +18,6 @@ use kvs_core::model::Timestamp;
 use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE};
 
 /// The crypto provider used for all TLS connections.
-#[must_use]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
@@ -123,7 +122,6 @@ impl CertifiedFiles<'_> {
     }
 
     /// Returns advice on how to create these files.
-    #[must_use]
     pub fn creation_advice(&self) -> String {
         format!("create one with `kvs cert node {}`", self.name)
     }
@@ -138,7 +136,6 @@ impl CertifiedFiles<'_> {
 
 /// Returns the mode of `path` if anyone but its owner has access. Root-owned files may be
 /// group-readable, because that is how containers receive secrets.
-#[must_use]
 pub fn mode_if_not_private(path: &Path) -> Option<u32> {
     let found = std::fs::metadata(path).ok()?;
     let closed_to = if found.uid() == 0 { 0o037 } else { 0o077 };
@@ -146,7 +143,6 @@ pub fn mode_if_not_private(path: &Path) -> Option<u32> {
 }
 
 /// Returns a warning if other users can read the private key.
-#[must_use]
 pub fn readable_by_others(key: &Path) -> Option<String> {
     mode_if_not_private(key)?;
     let key = key.display();

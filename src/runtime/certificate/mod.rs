@@ -132,7 +132,6 @@ pub fn cross_sign(
 }
 
 /// Encodes one PEM block (RFC 7468).
-#[must_use]
 pub fn encode_pem(label: &str, der: Vec<u8>) -> String {
     let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new(label, der), config)
@@ -306,7 +305,6 @@ pub struct Description {
 
 impl Description {
     /// Whether clients can reach a node with this certificate at `host`, a name or an IP address.
-    #[must_use]
     pub fn covers(&self, host: &str) -> bool {
         match host.parse::<IpAddr>() {
             Ok(address) => self.addresses.contains(&address.to_string()),
@@ -349,19 +347,16 @@ fn describe_der(der: &[u8]) -> Result<Description, CertificateError> {
 }
 
 /// Returns the subject, or an empty string if the certificate is malformed.
-#[must_use]
 pub fn subject(der: &[u8]) -> String {
     parse(der).map(|certificate| certificate.subject().to_string()).unwrap_or_default()
 }
 
 /// Returns the DNS names, or an empty list if the certificate is malformed.
-#[must_use]
 pub fn dns_names(der: &[u8]) -> Vec<String> {
     parse(der).map(|c| alternative_names(&c).0).unwrap_or_default()
 }
 
 /// Whether `names` contains `name`, ignoring ASCII case (RFC 4343). Wildcards never match.
-#[must_use]
 pub fn contains_name(names: &[String], name: &str) -> bool {
     names.iter().any(|n| n.eq_ignore_ascii_case(name))
 }
@@ -378,7 +373,6 @@ pub fn validity(der: &[u8]) -> Result<(Timestamp, Timestamp), CertificateError> 
 
 /// Returns when the CA expires that has signed a certificate of `chain`. Of several such
 /// `authorities`, the one that lasts longest counts.
-#[must_use]
 pub fn ca_expiry<T: AsRef<[u8]>>(chain: &[T], authorities: &[T]) -> Option<Timestamp> {
     let chain: Vec<_> = chain.iter().filter_map(|der| parse(der.as_ref()).ok()).collect();
     let authorities = authorities.iter().filter_map(|der| parse(der.as_ref()).ok());

@@ -132,7 +132,6 @@ impl<T: Send + 'static> CertificateReloader<T> {
     }
 
     /// Returns a view that follows every renewal.
-    #[must_use]
     pub fn view(&self) -> CertificateView {
         self.view.clone()
     }

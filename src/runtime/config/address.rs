@@ -40,7 +40,6 @@ pub(super) fn fallback_if_unresolved(
 }
 
 /// Suggests a fix for a failed bind. The caller appends the name of the setting.
-#[must_use]
 pub fn listen_advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
         std::io::ErrorKind::AddrInUse => "stop the process using that port, or change",
@@ -143,14 +142,12 @@ pub struct TrustedProxies(Vec<IpNet>);
 
 impl TrustedProxies {
     /// Whether `address` belongs to a trusted proxy.
-    #[must_use]
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.iter().any(|network| network.contains(&address))
     }
 
     /// Returns the network that per-address limits count `client` under. Loopback and trusted
     /// proxies are exempt and yield `None`, because many clients may share them.
-    #[must_use]
     pub fn limited_network(&self, client: IpAddr) -> Option<IpAddr> {
         let client = client.to_canonical();
         let is_exempt = client.is_loopback() || self.contains(client);

@@ -63,7 +63,6 @@ pub struct LoadedConfig {
 
 impl LoadedConfig {
     /// Whether no file, variable or option has set `key`.
-    #[must_use]
     pub fn is_default(&self, key: &str) -> bool {
         self.keys.iter().any(|known| known.key == key && known.source.is_none())
     }

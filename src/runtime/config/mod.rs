@@ -273,7 +273,6 @@ impl Config {
 
     /// Looks up the [`Self::unresolved`] names, which blocks. If any of them resolves now, returns
     /// the configuration with its address. That has not been checked for [`Self::faults`].
-    #[must_use]
     pub fn resolve_again(&self) -> Option<Self> {
         let mut next = self.clone();
         for (key, text) in &self.unresolved {
@@ -291,7 +290,6 @@ impl Config {
     }
 
     /// Warns about a member through which anyone gets past the other members' tokens.
-    #[must_use]
     pub fn open_member_warning(&self) -> Option<&'static str> {
         let warning = "this member requires no tokens, so whoever can reach it is an admin of the \
                        whole cluster, even if the other members require them; set auth.keys_dir";
@@ -323,7 +321,6 @@ impl Config {
     }
 
     /// Earlier revisions stored per key; 0 when the history is off.
-    #[must_use]
     pub fn history_depth(&self) -> u32 {
         if self.revision_history_enabled { self.revision_history_depth } else { 0 }
     }

@@ -20,7 +20,6 @@ pub(super) fn depends_on(key: &str, other: &str) -> bool {
 
 impl Config {
     /// Returns an error for every value that is out of range or conflicts with another setting.
-    #[must_use]
     pub fn faults(&self) -> Vec<ConfigError> {
         let mut faults = Vec::new();
         let mut fault = |key, problem: &str| {

@@ -14,7 +14,6 @@ pub struct WebHost {
 
 impl WebHost {
     /// Parses `host`, `host:port`, `[v6]` or `[v6]:port`.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (name, port) = if let Some(rest) = text.strip_prefix('[') {
             let (address, rest) = rest.split_once(']')?;
@@ -34,7 +33,6 @@ impl WebHost {
     }
 
     /// Whether this is `localhost`, a subdomain of it, or a loopback address.
-    #[must_use]
     pub fn is_loopback(&self) -> bool {
         self.name == "localhost"
             || self.name.ends_with(".localhost")
@@ -64,7 +62,6 @@ pub struct WebOrigin {
 
 impl WebOrigin {
     /// Parses `scheme://host` or `scheme://host:port`. Rejects the opaque origin `null`.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (scheme, host) = text.split_once("://")?;
         let formed = scheme.starts_with(|c: char| c.is_ascii_alphabetic());
@@ -77,7 +74,6 @@ impl WebOrigin {
     }
 
     /// Whether this origin has the same name and port as `host`.
-    #[must_use]
     pub fn matches_host(&self, host: &WebHost) -> bool {
         self.host.name == host.name && self.host.port == self.port(host)
     }
@@ -93,7 +89,6 @@ impl WebOrigin {
 }
 
 /// Parses an `http.hosts` entry. Brackets around an IPv6 address are optional.
-#[must_use]
 pub fn parse_allowed_host(text: &str) -> Option<WebHost> {
     let address = text.parse::<Ipv6Addr>().ok();
     let address = address.map(|a| WebHost { name: a.to_canonical().to_string(), port: None });

@@ -41,7 +41,6 @@ macro_rules! metrics {
 
         impl Metrics {
             /// Creates all metrics and registers them under the prefix `kvs`.
-            #[must_use]
             pub fn new() -> Arc<Self> {
                 let mut registry = Registry::with_prefix("kvs");
                 $(
@@ -176,7 +175,6 @@ fn seconds() -> Histogram {
 
 impl Metrics {
     /// Encodes the metrics as OpenMetrics 1.0, without [`NodeStats`].
-    #[must_use]
     pub fn text(&self) -> String {
         let mut text = String::new();
         // Writing to a `String` cannot fail.
@@ -185,13 +183,11 @@ impl Metrics {
     }
 
     /// Encodes all metrics in the Prometheus 0.0.4 text format.
-    #[must_use]
     pub fn encode_prometheus(&self, stats: &NodeStats) -> String {
         to_prometheus(&self.encode_open_metrics(stats))
     }
 
     /// Encodes all metrics as OpenMetrics 1.0.
-    #[must_use]
     pub fn encode_open_metrics(&self, stats: &NodeStats) -> String {
         let mut text = String::new();
         // Writing to a `String` cannot fail.

@@ -118,7 +118,6 @@ pub struct Node {
 
 impl Node {
     /// Starts a node's parts. They stop before those that are already among the `tasks`.
-    #[must_use]
     pub fn start(parts: NodeParts, mut tasks: Tasks) -> Self {
         let NodeParts {
             config,

@@ -87,7 +87,6 @@ pub enum NodeError {
 
 impl NodeError {
     /// Returns the process exit code: 2 for a startup failure, 1 for a failure at runtime.
-    #[must_use]
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Ended(_) => 1,
@@ -423,7 +422,6 @@ fn open_store(
 
 /// Returns the store's settings that do not depend on the machine. A member has a `secret`, and a
 /// site a `join` string.
-#[must_use]
 pub fn store_settings(config: &Config, secret: Option<&Secret>, join: Option<&Join>) -> Settings {
     Settings {
         clock_drift_max: config.sync.clock_drift_max,

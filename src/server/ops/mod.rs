@@ -108,7 +108,6 @@ pub(crate) struct Answered<T> {
 
 impl Ops {
     /// Sets up the limits and the access control that the node's configuration asks for.
-    #[must_use]
     pub fn new(node: Handles) -> Arc<Self> {
         let Handles { config, clock, store, keys, .. } = &node;
         Arc::new(Self {
@@ -136,7 +135,6 @@ impl Ops {
     }
 
     /// The rest of the node. No key can be written through these.
-    #[must_use]
     pub fn handles(&self) -> &Handles {
         &self.node
     }

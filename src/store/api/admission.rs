@@ -9,7 +9,6 @@ use kvs_core::model::status::NodeMode;
 
 impl Store {
     /// The handle for stopping clients' writes.
-    #[must_use]
     pub fn admission(&self) -> WriteAdmission<'_> {
         WriteAdmission { store: self }
     }
@@ -24,7 +23,6 @@ pub struct WriteAdmission<'a> {
 impl WriteAdmission<'_> {
     /// Whether the store is shedding load ([`WriteError::Overloaded`]). Check this before reading a
     /// request body to avoid wasted work.
-    #[must_use]
     pub fn is_shedding(self) -> bool {
         self.store.shared.admission.cooldown.is_active(self.store.shared.clock.instant())
     }
@@ -43,7 +41,6 @@ impl WriteAdmission<'_> {
     }
 
     /// The mode as of the last commit.
-    #[must_use]
     pub fn mode(self) -> NodeMode {
         self.store.shared.cached_meta().mode
     }

@@ -20,7 +20,6 @@ impl Store {
     }
 
     /// Whether this node keeps an audit log.
-    #[must_use]
     pub fn is_audited(&self) -> bool {
         self.shared.audit.is_some()
     }

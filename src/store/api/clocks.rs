@@ -19,7 +19,6 @@ const VOTE_POLL: Duration = Duration::from_millis(5);
 
 impl Store {
     /// The handle for the clock rules.
-    #[must_use]
     pub fn clocks(&self) -> Clocks<'_> {
         Clocks { store: self }
     }
@@ -38,7 +37,6 @@ impl<'a> Clocks<'a> {
 
     /// Records that a peer's clock showed `theirs` half a `round_trip` ago. Returns what it shows
     /// now, or `None` if the round trip was too slow to tell.
-    #[must_use]
     pub fn measure(
         self,
         peer: NodeId,
@@ -62,7 +60,6 @@ impl<'a> Clocks<'a> {
 
     /// Returns an explanation if the local clock is implausible or outnumbered. The node then
     /// exchanges no data, confirms nobody's clock and drops no dead records.
-    #[must_use]
     pub fn error(self) -> Option<String> {
         self.state().error(self.state().clock.now())
     }
@@ -95,7 +92,6 @@ impl<'a> Clocks<'a> {
     }
 
     /// Whether to merge a push from a peer whose clock now reads `peer`.
-    #[must_use]
     pub fn accepts_push(self, peer: Timestamp) -> bool {
         let state = self.state();
         let now = state.clock.now();
@@ -109,7 +105,6 @@ impl<'a> Clocks<'a> {
     }
 
     /// Whether a peer's timestamp is early enough that new writes cannot run out of timestamps.
-    #[must_use]
     pub fn accepts_timestamp(self, at: Timestamp) -> bool {
         at < trust::peer_timestamp_limit(self.state().clock.now())
     }
@@ -174,20 +169,17 @@ impl<'a> Clocks<'a> {
 
     /// A time that has certainly been reached, even if clocks have been ahead for less than
     /// `storage.tombstones_kept`. Use it to decide what can be forgotten for good.
-    #[must_use]
     pub fn gc_horizon(self) -> Timestamp {
         self.store.shared.causal_state.lock().stamps.totals.horizon.time
     }
 
     /// Whether this node has had a session with another member, which may still be running.
-    #[must_use]
     pub fn has_had_peer(self) -> bool {
         self.store.shared.causal_state.lock().stamps.totals.horizon.has_had_peer
     }
 
     /// Whether a site whose machine shows `theirs` may take its time from this member. A peer must have
     /// confirmed that, unless it has never had one.
-    #[must_use]
     pub fn is_time_source_for(self, theirs: Timestamp) -> bool {
         let state @ ClockState { rules, clock, .. } = self.state();
         if self.has_had_peer() {
@@ -209,14 +201,12 @@ impl<'a> Clocks<'a> {
 
     /// The high-water mark of the hybrid logical clock: the greatest timestamp that this node has
     /// received from a peer or may have sent to one.
-    #[must_use]
     pub fn high_water(self) -> Timestamp {
         self.store.shared.causal_state.lock().stamps.totals.high_water
     }
 
     /// How far [`Self::high_water`] is ahead of the clock, if that exceeds the drift that nodes
     /// tolerate.
-    #[must_use]
     pub fn high_water_lead(self) -> Option<Duration> {
         let ahead = self.high_water().since(self.store.shared.now());
         (ahead > self.state().rules.drift_max).then_some(ahead)

@@ -20,7 +20,6 @@ const PROBE_EVERY: Duration = Duration::from_secs(3);
 
 impl Store {
     /// The handle for the disk.
-    #[must_use]
     pub fn disk(&self) -> Disk<'_> {
         Disk { store: self }
     }
@@ -34,7 +33,6 @@ pub struct Disk<'a> {
 
 impl Disk<'_> {
     /// Returns the reason if storage is not accepting writes.
-    #[must_use]
     pub fn fault(self) -> Option<StorageFault> {
         self.store.shared.disk().fault()
     }
@@ -45,20 +43,17 @@ impl Disk<'_> {
     }
 
     /// Whether this member has damage that it will repair once it reaches a peer.
-    #[must_use]
     pub fn postpones_repair(self) -> bool {
         self.store.shared.disk().postpones_repair
     }
 
     /// How long the writer has been working on its current batch.
-    #[must_use]
     pub fn busy_for(self) -> Duration {
         let since = self.store.shared.disk().busy_since;
         since.map_or(Duration::ZERO, |since| self.store.shared.clock.instant() - since)
     }
 
     /// Estimates how long a commit takes at present.
-    #[must_use]
     pub fn commit_time(self) -> Duration {
         let last = self.store.shared.disk().commit_time;
         last.max(self.busy_for())
@@ -66,13 +61,11 @@ impl Disk<'_> {
 
     /// Returns the reason if merges are paused for lack of space. A later session catches up on the
     /// missed records.
-    #[must_use]
     pub fn merge_pause_reason(self) -> Option<StorageFault> {
         self.fault().filter(|why| matches!(why, StorageFault::Low { .. } | StorageFault::Full))
     }
 
     /// Measures disk usage by listing the data directory.
-    #[must_use]
     pub fn space(self) -> StorageRoom {
         let engine = self.store.shared.engine.as_ref();
         let free_bytes = engine.free_bytes();
@@ -98,7 +91,6 @@ impl Disk<'_> {
     }
 
     /// Statistics from the storage engine.
-    #[must_use]
     pub fn engine_stats(self) -> Option<EngineStats> {
         self.store.shared.engine.stats()
     }

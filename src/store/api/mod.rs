@@ -94,7 +94,6 @@ impl Store {
     }
 
     /// The persistent identity of this node.
-    #[must_use]
     pub fn identity(&self) -> Identity {
         self.shared.identity
     }
@@ -127,14 +126,12 @@ impl Store {
     }
 
     /// The fingerprint of the whole store.
-    #[must_use]
     pub fn fingerprint(&self) -> [u8; 32] {
         self.shared.root.lock().sum.fingerprint()
     }
 
     /// Counts the records. Up to 10,000 expired values that the sweep has not reached yet are
     /// counted as dead, provided that storage is readable. May block.
-    #[must_use]
     pub fn counts(&self) -> Counts {
         let Counts { keys, tombstones } = self.shared.root.lock().counts;
         // A sweep may have run between the two reads.
@@ -178,7 +175,6 @@ impl Store {
     }
 
     /// The handle for background tasks.
-    #[must_use]
     pub fn maintenance(&self) -> Maintenance {
         Maintenance { store: self.clone() }
     }

@@ -19,7 +19,6 @@ const WARN_EVERY: Duration = Duration::from_secs(60);
 
 impl Store {
     /// The handle for reports of lost writes.
-    #[must_use]
     pub fn reports(&self) -> LossReports<'_> {
         LossReports { store: self }
     }
@@ -77,7 +76,6 @@ impl LossReports<'_> {
     }
 
     /// Returns a value that changes whenever a report is added or removed.
-    #[must_use]
     pub fn version(self) -> (u64, u64) {
         let log = self.store.shared.cached_meta().reports;
         (log.next, log.bytes)

@@ -14,7 +14,6 @@ use kvs_core::proto::system::{MEMBER_REVOCATIONS_MAX, SystemSet, TokenId};
 
 impl Store {
     /// The handle for the system set.
-    #[must_use]
     pub fn system_set(&self) -> StoredSystemSet<'_> {
         StoredSystemSet { store: self }
     }
@@ -28,13 +27,11 @@ pub struct StoredSystemSet<'a> {
 
 impl StoredSystemSet<'_> {
     /// The system set as of the last commit.
-    #[must_use]
     pub fn current(self) -> Arc<SystemSet> {
         self.store.shared.system.current.borrow().clone()
     }
 
     /// Subscribes to committed changes of the system set.
-    #[must_use]
     pub fn watch(self) -> watch::Receiver<Arc<SystemSet>> {
         self.store.shared.system.current.subscribe()
     }

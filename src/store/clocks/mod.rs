@@ -66,7 +66,6 @@ pub struct Jump {
 
 impl VoterTime {
     /// The time of a voter that has only its own clock.
-    #[must_use]
     pub fn at(now: Timestamp) -> Self {
         Self { earliest: now, latest: now, timestamp: now, jump: None }
     }

@@ -67,7 +67,6 @@ impl Family {
     ];
 
     /// The family's name on disk.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Records => "records",
@@ -144,7 +143,6 @@ impl StorageError {
     }
 
     /// Whether stored data has been lost, so that trying again will not help.
-    #[must_use]
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Corrupt(_) | Self::Damaged { .. })
     }

@@ -12,7 +12,6 @@ pub(super) const FORMAT: u8 = 1;
 pub(super) const DECODE_BYTES_MAX: usize = 1 << 20;
 
 /// Encodes a value with serde.
-#[must_use]
 #[expect(clippy::expect_used, reason = "encoding plain data into memory cannot fail")]
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
     bincode::serde::encode_to_vec((FORMAT, value), bincode::config::standard()).expect("plain data")

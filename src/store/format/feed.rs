@@ -62,7 +62,6 @@ pub struct FeedEntry {
 
 impl FeedEntry {
     /// Creates an entry from its stored fields.
-    #[must_use]
     pub fn new(position: u64, key: Key, header: Header, cause: Cause) -> Self {
         Self { position, key, header, cause, body: None, is_touch: false, replaced: None }
     }

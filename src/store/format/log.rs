@@ -46,7 +46,6 @@ pub(crate) fn entry_key(number: u64) -> [u8; 9] {
 }
 
 /// Returns the number of a log entry, or `None` for any other key.
-#[must_use]
 pub fn entry_number(key: &[u8]) -> Option<u64> {
     key.strip_prefix(&[ENTRY])?.try_into().ok().map(u64::from_be_bytes)
 }

@@ -33,7 +33,6 @@ pub struct LostWrite {
 
 impl LostWrite {
     /// Decodes a report. A stolen site can make up any of it, including the key and the origins.
-    #[must_use]
     pub fn decode(value: &Bytes) -> Option<Superseded> {
         let Self { key, at, causal, in_txn, winner, lost } = wire::decode(value).ok()?;
         let txn = in_txn.then_some(lost.header.version.uuid);

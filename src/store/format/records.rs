@@ -21,7 +21,6 @@ use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::merkle::Sum;
 
 /// Returns the key of a large value. NUL is a safe separator because keys cannot contain it.
-#[must_use]
 pub fn blob_key(key: &Key, name: &ValueName) -> Vec<u8> {
     [key.as_bytes(), &[0], name].concat()
 }

@@ -17,7 +17,6 @@ use kvs_core::proto::wire::record_bytes;
 pub type ValueName = [u8; 8];
 
 /// The name that a record gives its value, unless that is already taken.
-#[must_use]
 pub fn value_name(header: &Header) -> ValueName {
     header.hash().first_chunk().copied().unwrap_or_default()
 }
@@ -160,7 +159,6 @@ const METADATA_BYTES: usize = 120;
 
 impl Stored {
     /// Creates a record with no flags or history.
-    #[must_use]
     pub fn new(header: Header, body: Body) -> Self {
         Self {
             header,
@@ -172,7 +170,6 @@ impl Stored {
     }
 
     /// Encodes the format byte, the metadata and any inline value.
-    #[must_use]
     pub fn encode(&self) -> Bytes {
         let (apart, body): (_, &[u8]) = match &self.body {
             Body::Inline(value) => (0, value),
@@ -230,31 +227,26 @@ impl Stored {
     }
 
     /// When the value was written, ignoring later touches.
-    #[must_use]
     pub fn written_at(&self) -> Timestamp {
         self.touched.map_or(self.header.version.timestamp, |touched| touched.written_at)
     }
 
     /// The timestamp of the write that set the value's lifetime, as far as restamping needs it.
-    #[must_use]
     pub fn lifetime_set_at(&self) -> Timestamp {
         self.flags.lifetime_set_at.unwrap_or(self.header.version.timestamp)
     }
 
     /// Whether there is a value to read at `now`.
-    #[must_use]
     pub fn is_live(&self, now: Timestamp) -> bool {
         self.header.is_live(now)
     }
 
     /// Whether it is a tombstone, or marked as expired.
-    #[must_use]
     pub fn is_dead(&self) -> bool {
         self.flags.expired || self.header.content == Content::Tombstone
     }
 
     /// The size that counts towards `storage.dead_bytes_max`.
-    #[must_use]
     pub fn dead_bytes(&self, key: &[u8]) -> u64 {
         if self.is_dead() { record_bytes(key.len(), self.header.content.size()) as u64 } else { 0 }
     }

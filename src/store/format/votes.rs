@@ -52,13 +52,11 @@ impl QuorumView {
     }
 
     /// Pairs a configuration with the epoch that a node is `ready` for.
-    #[must_use]
     pub fn new(config: VoterConfig, ready: u64) -> Self {
         Self { config_id: config.id(), config: Arc::new(config), ready }
     }
 
     /// Whether the node with this view, which has the id `me`, votes.
-    #[must_use]
     pub fn votes(&self, me: NodeId) -> bool {
         let Self { config, ready, .. } = self;
         config.is_founded() && config.seat(me).is_some() && *ready == config.epoch

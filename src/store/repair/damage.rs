@@ -39,7 +39,6 @@ pub struct Damage {
 
 impl Damage {
     /// Whether all records and values can be read.
-    #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ranges.is_empty() && self.values.is_empty()
     }

@@ -60,7 +60,6 @@ impl Usage {
     }
 
     /// Whether four fifths of the room for new writes are taken.
-    #[must_use]
     pub fn is_near(self, quota: u64) -> bool {
         self.check(quota - quota / 5).is_err()
     }

@@ -81,7 +81,6 @@ pub struct PatchChange {
 
 impl PatchChange {
     /// Creates a change that applies `patch`.
-    #[must_use]
     pub fn new(patch: Patch, lifetime: Lifetime, value_bytes_max: usize) -> Self {
         Self { patch: Arc::new(patch), lifetime, value_bytes_max, prepared: None }
     }
@@ -97,7 +96,6 @@ impl PatchChange {
 
 impl Change {
     /// Creates a put. Hashing `body` takes about 1 ms per MiB.
-    #[must_use]
     pub fn put(content_type: ContentType, body: Bytes, lifetime: Lifetime) -> Self {
         Self::Put { content: Content::value(content_type, &body), body, lifetime }
     }
@@ -195,13 +193,11 @@ impl Txn {
     }
 
     /// Whether neither branch changes a key.
-    #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.changes().next().is_none()
     }
 
     /// Whether a condition inspects a value, which can take long.
-    #[must_use]
     pub fn compares_values(&self) -> bool {
         self.compare.iter().any(|(_, condition)| condition.needs_body())
     }
@@ -215,7 +211,6 @@ impl Txn {
     }
 
     /// The number of value bytes it writes.
-    #[must_use]
     pub fn content_bytes(&self) -> usize {
         let operations = self.success.iter().chain(&self.failure);
         operations.map(Operation::content_bytes).sum()
@@ -245,7 +240,6 @@ pub enum Operation {
 
 impl Operation {
     /// The number of value bytes it writes.
-    #[must_use]
     pub fn content_bytes(&self) -> usize {
         match self {
             Self::Write(_, Change::Put { body, .. }) => body.len(),
@@ -254,7 +248,6 @@ impl Operation {
     }
 
     /// Whether this is a patch with a `test` operation.
-    #[must_use]
     pub fn has_test(&self) -> bool {
         self.tests().is_some()
     }
@@ -265,7 +258,6 @@ impl Operation {
     }
 
     /// The key that it changes or reads.
-    #[must_use]
     pub fn key(&self) -> &Key {
         match self {
             Self::Write(key, _) | Self::Get(key) => key,
@@ -287,7 +279,6 @@ pub struct TxnDone {
 
 impl TxnDone {
     /// The number of value bytes it contains.
-    #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.results.iter().map(OperationResult::content_bytes).sum()
     }
@@ -317,7 +308,6 @@ impl OperationResult {
     }
 
     /// The number of value bytes it contains.
-    #[must_use]
     pub fn content_bytes(&self) -> usize {
         match self {
             Self::Got(Some(entry)) | Self::Patched(entry) => entry.content_bytes(),
@@ -339,7 +329,6 @@ pub struct Entry {
 
 impl Entry {
     /// The number of value bytes it contains.
-    #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.body.as_ref().map_or(0, Bytes::len)
     }
@@ -362,7 +351,6 @@ pub struct Revision {
 
 impl Revision {
     /// The number of value bytes it contains.
-    #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.body.as_ref().map_or(0, Bytes::len)
     }
@@ -401,7 +389,6 @@ pub struct Superseded {
 
 impl Superseded {
     /// The number of value bytes it contains.
-    #[must_use]
     pub fn content_bytes(&self) -> usize {
         self.lost.content_bytes() + self.winner.as_ref().map_or(0, Entry::content_bytes)
     }
@@ -424,7 +411,6 @@ pub enum Causal {
 
 impl Causal {
     /// Its name in responses and metrics.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Concurrent => "concurrent",
@@ -469,7 +455,6 @@ pub struct MergeResult {
 
 impl MergeResult {
     /// Whether every record was merged.
-    #[must_use]
     pub fn is_complete(&self) -> bool {
         self.lacking.is_empty() && self.refused == 0
     }
@@ -549,7 +534,6 @@ pub struct FeedPosition {
 
 impl FeedPosition {
     /// Parses the [`fmt::Display`] format.
-    #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (epoch, number) = text.split_once('-')?;
         let is_hex = |b: u8| b.is_ascii_digit() || (b'a'..=b'f').contains(&b);

@@ -140,20 +140,17 @@ impl Task {
     }
 
     /// Whether it must not be decided twice.
-    #[must_use]
     pub fn is_write(&self) -> bool {
         matches!(self, Self::Write(_) | Self::Txn(_))
     }
 
     /// Whether it has a client's uuid, and so may be a retry.
-    #[must_use]
     pub fn has_uuid(&self) -> bool {
         self.uuid().is_some()
     }
 
     /// Whether no retry can make it write twice. The register refuses a version 7 uuid that it may
     /// have forgotten, but cannot tell that of other kinds.
-    #[must_use]
     pub fn is_idempotent(&self) -> bool {
         self.uuid().is_some_and(|uuid| uuid.get_version() == Some(uuid::Version::SortRand))
     }
@@ -167,13 +164,11 @@ impl Task {
     }
 
     /// Whether it matters to the caller if the outcome is unknown.
-    #[must_use]
     pub fn has_effect(&self) -> bool {
         self.is_write() || matches!(self, Self::Elect(..))
     }
 
     /// Its encoded size.
-    #[must_use]
     pub fn size(&self) -> usize {
         let mut size = bincode::enc::write::SizeWriter::default();
         // Counting cannot fail.
@@ -185,14 +180,12 @@ impl Task {
 impl StrongBatch {
     /// Whether the register still knows if it has applied this batch. It forgets a voter two epochs
     /// after its last one.
-    #[must_use]
     pub fn is_valid_under(&self, config: &VoterConfig) -> bool {
         let (seed, epoch) = self.made_in;
         seed == config.seed && config.epoch <= epoch.saturating_add(1) && config.names(self.voter)
     }
 
     /// Whether it may give a value a time to live.
-    #[must_use]
     pub fn sets_lifetime(&self) -> bool {
         self.changes().any(|change| {
             let lifetime = match change {
@@ -273,7 +266,6 @@ impl Verdict {
     }
 
     /// Whether every other try of the request has to get it too. A limit or a wait can pass.
-    #[must_use]
     pub fn is_final(&self) -> bool {
         use StrongRefusal::{NotFound, Patch, PreconditionFailed, TestFailed, ValueTooLarge};
         let Self::Refused(_, why) = self else { return true };

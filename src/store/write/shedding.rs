@@ -39,7 +39,6 @@ impl OverloadDetector {
     }
 
     /// Whether the overload is sustained.
-    #[must_use]
     pub fn is_sustained(&self, now: Instant) -> bool {
         self.since.is_some_and(|since| now - since > BURST_MAX)
             || self.rejected_at.is_some_and(|at| now - at < GUARD)

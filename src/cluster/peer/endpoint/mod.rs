@@ -70,7 +70,6 @@ impl BoundSocket {
 
     /// Returns a handle to inspect and reload the certificates, or `None` if they didn't come from
     /// files.
-    #[must_use]
     pub fn certificates(&self) -> Option<CertificateView> {
         self.certificates.as_ref().map(CertificateReloader::view)
     }
@@ -84,7 +83,6 @@ impl BoundSocket {
     }
 
     /// Returns the bound address, including the actual port.
-    #[must_use]
     pub fn local_addr(&self) -> SocketAddr {
         self.address
     }
@@ -171,13 +169,11 @@ impl Endpoint {
     }
 
     /// Returns the listener to which the HTTP server hands the sites' tunnels.
-    #[must_use]
     pub fn site_listener(&self) -> Arc<SiteListener> {
         self.sites.clone()
     }
 
     /// Watches the hashes of the CAs in `peer.ca`.
-    #[must_use]
     pub fn authorities(&self) -> watch::Receiver<Vec<CaHash>> {
         self.sites.authorities.subscribe()
     }

@@ -46,7 +46,6 @@ pub struct Counters {
 
 impl Counters {
     /// Returns the counters in `metrics` with the given `stream` label.
-    #[must_use]
     pub fn new(metrics: &Metrics, stream: &'static str) -> Self {
         let bytes = |direction| {
             let labels = [("direction", direction), ("stream", stream)];
@@ -88,7 +87,6 @@ pub struct Stream {
 
 impl Stream {
     /// Wraps the two halves of a byte stream.
-    #[must_use]
     pub fn new(
         reader: impl AsyncRead + Send + Unpin + 'static,
         writer: impl AsyncWrite + Send + Unpin + 'static,
@@ -129,13 +127,11 @@ impl Stream {
     }
 
     /// Returns the number of bytes sent, including frame headers.
-    #[must_use]
     pub fn bytes_sent(&self) -> u64 {
         self.bytes_sent
     }
 
     /// Returns the number of bytes received in complete frames, including their headers.
-    #[must_use]
     pub fn bytes_received(&self) -> u64 {
         self.bytes_received
     }
@@ -143,7 +139,6 @@ impl Stream {
     /// Returns how long the slowest permitted link needs for what was sent since the last frame
     /// arrived, and for `more` bytes. Those may still be in a buffer, so the peer's silence during
     /// that time means nothing.
-    #[must_use]
     pub fn sending_time(&self, more: usize) -> Duration {
         let bytes = self.bytes_sent - self.bytes_answered + more as u64;
         Duration::from_secs(bytes.min(STREAM_WINDOW_BYTES.into())) / BYTES_PER_SECOND_MIN

@@ -45,7 +45,6 @@ const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
 
 /// Returns the public key that belongs to the private key in a join string.
-#[must_use]
 #[expect(clippy::expect_used, reason = "every 32 bytes are a seed, and give a key of that size")]
 pub fn site_key(secret: &[u8; 32]) -> SiteKey {
     let pair = Ed25519KeyPair::from_seed_unchecked(secret).expect("a seed");

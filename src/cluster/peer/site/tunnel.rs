@@ -36,7 +36,6 @@ const QUEUED_MAX: usize = 128;
 const BUFFER_BYTES: usize = 8 << 10;
 
 /// Returns the `Sec-WebSocket-Accept` header that answers `key` (RFC 6455, section 4.2.2).
-#[must_use]
 pub fn websocket_accept(key: &[u8]) -> String {
     let salted = [key, b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"].concat();
     STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, &salted))

@@ -200,13 +200,11 @@ impl Directory {
 
 impl Hub {
     /// The site with this number, unless it was removed.
-    #[must_use]
     pub fn record(&self, number: SiteNumber) -> Option<Arc<SiteRecord>> {
         self.directory().with_number(number).next().cloned()
     }
 
     /// The name of the site with this number, even if it was removed.
-    #[must_use]
     pub fn name_of(&self, number: SiteNumber) -> Option<String> {
         let removed = self.directory().removed.get(&number).cloned();
         removed.or_else(|| Some(self.record(number)?.name.clone()))

@@ -20,7 +20,6 @@ pub enum Health {
 
 impl Health {
     /// Its name in responses.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Failing => "failing",
@@ -33,7 +32,6 @@ impl Health {
 
 impl SiteView {
     /// The worst of its problems, if it has any.
-    #[must_use]
     pub fn health(&self) -> Health {
         let is_known = self.state == SiteState::Connected && self.faults.is_some();
         let otherwise = if is_known { Health::Good } else { Health::Unknown };
@@ -41,7 +39,6 @@ impl SiteView {
     }
 
     /// All that an operator should fix, worst first. Each names its cure.
-    #[must_use]
     pub fn problems(&self) -> Vec<(Health, String)> {
         let name = &self.record.name;
         let faults = self.faults.iter().flatten();
@@ -86,7 +83,6 @@ impl SiteView {
 }
 
 /// Says what is wrong with the site of this `name`, and what to do about it.
-#[must_use]
 pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
     let report = fault.report().map(shell_argument).unwrap_or_default();
     match fault {

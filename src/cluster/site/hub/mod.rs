@@ -134,7 +134,6 @@ pub struct HubRunner {
 
 impl Hub {
     /// Reads the sites' records. No site is served until the runner runs.
-    #[must_use]
     pub fn new(node: HubParts) -> (Self, HubRunner) {
         let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
         let (deny, denials) = mpsc::channel(ARRIVALS_MAX);
@@ -157,13 +156,11 @@ impl Hub {
     }
 
     /// The CAs that sites should trust.
-    #[must_use]
     pub fn authorities(&self) -> Vec<CaHash> {
         self.0.node.authorities.borrow().clone()
     }
 
     /// Where a site should dial, in order of preference.
-    #[must_use]
     pub fn hubs_for(&self, site: &SiteRecord) -> Vec<HubAddress> {
         if !site.hubs.is_empty() {
             return site.hubs.clone();
@@ -182,7 +179,6 @@ impl Hub {
     }
 
     /// The number of all sites, and of those that are connected to this member.
-    #[must_use]
     pub fn counts(&self) -> (usize, usize) {
         (self.directory().records().count(), self.site_table().connections().count())
     }

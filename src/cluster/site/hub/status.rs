@@ -82,7 +82,6 @@ impl Hub {
     }
 
     /// The settings of all sites, in the order of their names. This reads nothing from disk.
-    #[must_use]
     pub fn records(&self) -> Vec<Arc<SiteRecord>> {
         self.directory().records().cloned().collect()
     }

@@ -139,7 +139,6 @@ pub struct SiteRunner(Site);
 
 impl Site {
     /// The site does not dial until the runner runs.
-    #[must_use]
     pub fn new(node: SiteParts) -> (Self, SiteRunner) {
         let join_hash = blake3::hash(node.join.to_text().as_bytes()).into();
         // A new join string is the way back for a site that has missed a change of the CA.
@@ -154,7 +153,6 @@ impl Site {
     }
 
     /// The current state of the connection.
-    #[must_use]
     pub fn status(&self) -> Uplink {
         let connection = self.connection().ok();
         Uplink {
@@ -185,7 +183,6 @@ impl Site {
     }
 
     /// Whether the site is known to show these writes, or what has replaced them.
-    #[must_use]
     pub fn has_seen(&self, runs: &[Run]) -> bool {
         runs.iter().all(|run| {
             self.store().site().has_written_as(run.0.actor) || self.state().synced_dots.covers(*run)

@@ -100,7 +100,6 @@ impl Allowance {
 
 impl Patch {
     /// Whether the patch contains a `test`, which makes the write conditional.
-    #[must_use]
     pub fn has_test(&self) -> bool {
         match self {
             Self::Merge(_) => false,

@@ -30,7 +30,6 @@ impl Pointer {
     }
 
     /// The unescaped segments.
-    #[must_use]
     pub fn segments(&self) -> &[String] {
         &self.0
     }

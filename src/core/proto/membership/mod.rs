@@ -365,13 +365,11 @@ impl Membership {
     }
 
     /// Returns whether this node is connected to the member `id`.
-    #[must_use]
     pub fn is_connected_to(&self, id: NodeId) -> bool {
         self.connected.contains_key(&id)
     }
 
     /// Returns whether this node is connected to any member.
-    #[must_use]
     pub fn is_connected(&self) -> bool {
         !self.connected.is_empty()
     }
@@ -439,7 +437,6 @@ impl Membership {
     }
 
     /// Whether this node has heard that `id` is not expected back.
-    #[must_use]
     pub fn is_retired(&self, id: NodeId) -> bool {
         let mut held = self.foca.iter_membership_state().map(foca::Member::id);
         held.any(|it| it.member.id == id && it.stage == Stage::Retired)
@@ -467,7 +464,6 @@ impl Membership {
     }
 
     /// Returns when [`Self::handle_timeout`] is next due, or `None` after [`Self::leave`].
-    #[must_use]
     pub fn next_timeout(&self) -> Option<Duration> {
         let due = self.effects.next_due().map_or(self.reach_at, |due| due.min(self.reach_at));
         if self.left { None } else { Some(due) }
@@ -475,7 +471,6 @@ impl Membership {
 
     /// Like [`Self::next_timeout`], but while there are no updates to spread, routine work waits
     /// for the next step of a probe. This spares an idle node most of its wake-ups.
-    #[must_use]
     pub fn next_wakeup(&self) -> Option<Duration> {
         let due = self.next_timeout()?;
         let is_quiet = self.effects.connected && self.foca.updates_backlog() == 0;
@@ -486,20 +481,17 @@ impl Membership {
     }
 
     /// Returns the current generation, which increases whenever the node renews its identity.
-    #[must_use]
     pub fn generation(&self) -> u64 {
         self.foca.identity().generation
     }
 
     /// Returns `true` if no other member is alive or suspect.
-    #[must_use]
     pub fn is_alone(&self) -> bool {
         !self.others().values().any(|(_, state)| state.is_up())
     }
 
     /// Returns all members, including this node, sorted by id. Members not heard from since startup
     /// are listed as down.
-    #[must_use]
     pub fn members(&self) -> Vec<(Member, MemberState)> {
         let me = &self.foca.identity().member;
         let state = if self.left { MemberState::Stopped } else { MemberState::Alive };
@@ -543,7 +535,6 @@ impl Membership {
     }
 
     /// Returns the other live or suspect members that are in their initial sync.
-    #[must_use]
     pub fn syncing(&self) -> BTreeSet<NodeId> {
         let me = self.foca.identity().member.id;
         let active = self.foca.iter_members().map(foca::Member::id);

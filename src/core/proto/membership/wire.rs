@@ -309,7 +309,6 @@ pub enum MembershipError {
 
 impl MembershipError {
     /// Returns the metric label for a datagram dropped with this error.
-    #[must_use]
     pub fn reason(self) -> &'static str {
         match self {
             Self::Oversized => "oversized",

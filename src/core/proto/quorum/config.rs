@@ -19,7 +19,6 @@ use crate::proto::wire;
 pub type ConfigId = u64;
 
 /// Returns how many of `count` voters are a majority.
-#[must_use]
 pub fn majority_of(count: usize) -> usize {
     count / 2 + 1
 }
@@ -100,14 +99,12 @@ impl VoterConfig {
     }
 
     /// Returns its hash.
-    #[must_use]
     pub fn id(&self) -> ConfigId {
         let hash = blake3::hash(&wire::encode(self));
         hash.as_bytes().first_chunk().copied().map_or(0, u64::from_le_bytes)
     }
 
     /// Whether a node that has `current` must store this configuration instead.
-    #[must_use]
     pub fn replaces(&self, current: &Self) -> bool {
         let names: Vec<_> = self.voters.iter().map(|voter| voter.name.clone()).collect();
         let is_vacated = self.generation == 0 && !self.is_founded() && self.exists();
@@ -124,26 +121,22 @@ impl VoterConfig {
     }
 
     /// Whether the quorum may ever have decided something. Until then, another may take its place.
-    #[must_use]
     pub fn exists(&self) -> bool {
         self.is_founded() || self.recovered_at.is_some()
     }
 
     /// Whether its voters can decide keys.
-    #[must_use]
     pub fn is_founded(&self) -> bool {
         self.epoch > 0
     }
 
     /// Whether the two belong to different quorums, whose keys must not be mixed.
-    #[must_use]
     pub fn is_foreign_to(&self, other: &Self) -> bool {
         let have_parted = self.lineage.zip(other.lineage).is_some_and(|(a, b)| a != b);
         self.exists() && other.exists() && (self.secret != other.secret || have_parted)
     }
 
     /// The number of voters that have to agree.
-    #[must_use]
     pub fn needed(&self) -> usize {
         majority_of(self.voters.len())
     }
@@ -154,44 +147,37 @@ impl VoterConfig {
     }
 
     /// Returns the node's seat, if it is one of the voters.
-    #[must_use]
     pub fn seat(&self, node: NodeId) -> Option<Seat> {
         self.seats().find(|(_, voter)| voter.id == node).map(|(seat, _)| seat)
     }
 
     /// Whether the node is a voter in this epoch, or was in the one before.
-    #[must_use]
     pub fn names(&self, node: NodeId) -> bool {
         self.voters.iter().chain(&self.previous).any(|voter| voter.id == node)
     }
 
     /// A ballot of this epoch that is below all that are proposed in it.
-    #[must_use]
     pub fn first_ballot(&self) -> Ballot {
         Ballot { generation: self.generation, epoch: self.epoch, ..Ballot::default() }
     }
 
     /// Whether `ballot` was made in this epoch.
-    #[must_use]
     pub fn has_made(&self, ballot: Ballot) -> bool {
         (ballot.generation, ballot.epoch) == (self.generation, self.epoch)
     }
 
     /// Returns the register that contains `key`.
-    #[must_use]
     pub fn register(&self, key: &Key) -> Register {
         self.register_named(key.group().unwrap_or(key.as_str()))
     }
 
     /// Returns the register of a group, or of a key outside any.
-    #[must_use]
     pub fn register_named(&self, name: &str) -> Register {
         let [low, high, ..] = *blake3::keyed_hash(&self.secret, name.as_bytes()).as_bytes();
         Register(u16::from_le_bytes([low, high]) % REGISTERS)
     }
 
     /// Returns the actor of a register's writes in this generation.
-    #[must_use]
     pub fn actor(&self, register: Register) -> u64 {
         // Sessions compare contexts in buckets of neighbouring actors, so these are spread out.
         self.seed.wrapping_add(u64::from(register.0).wrapping_mul(0x9e37_79b9_7f4a_7c15))

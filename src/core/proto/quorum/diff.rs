@@ -43,7 +43,6 @@ pub struct StateDiff {
 
 impl DiffRequest {
     /// Describes the `rows` of a whole state, which must be in order.
-    #[must_use]
     pub fn new(config: ConfigId, register: Register, rows: &[Row]) -> Self {
         let mut request = Self { config, register, chunks: Vec::new() };
         let mut bytes = CHUNK_BYTES_MAX;
@@ -60,7 +59,6 @@ impl DiffRequest {
     }
 
     /// Answers the request from a whole `state`.
-    #[must_use]
     pub fn answer(&self, mut state: Proposal) -> StateDiff {
         let pairs = self.chunks.iter().zip(self.hash_chunks(&state.rows));
         let is_same: Vec<_> = pairs.map(|((_, theirs), ours)| *theirs == ours).collect();
@@ -69,7 +67,6 @@ impl DiffRequest {
     }
 
     /// Puts the source's whole state together. `rows` are those that the request was made from.
-    #[must_use]
     pub fn complete(
         &self,
         mut rows: Vec<Row>,

@@ -162,7 +162,6 @@ pub struct StatePage {
 
 impl VoterRequest {
     /// Estimates the encoded size.
-    #[must_use]
     pub fn size(&self) -> usize {
         64 + match &self.kind {
             RequestKind::Accept(_, proposal) => proposal.size(),
@@ -180,7 +179,6 @@ impl VoterRequest {
 impl VoterReply {
     /// Estimates the encoded size. A register in a list counts for enough that a frame also stays
     /// within the limit on items.
-    #[must_use]
     pub fn size(&self) -> usize {
         64 + match self {
             Self::Shown(_, proposal) => proposal.as_deref().map_or(0, Proposal::size),

@@ -59,7 +59,6 @@ impl Register {
     }
 
     /// Its number, from 0 to 4,096.
-    #[must_use]
     pub fn number(self) -> u16 {
         self.0
     }
@@ -116,25 +115,21 @@ pub struct Head {
 
 impl Head {
     /// The number of writes that have led to this state.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.last.map_or(0, |last| last.counter.get())
     }
 
     /// Estimates the size of the state.
-    #[must_use]
     pub fn size(&self) -> u64 {
         self.bytes.saturating_add(self.remembered.saturating_mul(128))
     }
 
     /// Whether the head alone shows that the state is [large](Proposal::is_large).
-    #[must_use]
     pub fn is_large(&self) -> bool {
         self.size() > SMALL_STATE_BYTES_MAX as u64
     }
 
     /// The dots of those writes.
-    #[must_use]
     pub fn writes(&self) -> Option<Run> {
         self.last.map(Run::up_to)
     }
@@ -158,14 +153,12 @@ pub struct Proposal {
 
 impl Proposal {
     /// Whether sending this whole state could hold up the requests for other registers.
-    #[must_use]
     pub fn is_large(&self) -> bool {
         self.head.is_large() || self.size() > SMALL_STATE_BYTES_MAX
     }
 
     /// Estimates the encoded size. A row counts for enough that a frame also stays within the limit
     /// on items.
-    #[must_use]
     pub fn size(&self) -> usize {
         256 + self.rows.iter().map(row_size).sum::<usize>()
     }
@@ -221,7 +214,6 @@ impl Vote {
     }
 
     /// Describes the vote of a node that has `seen` the register's writes up to that count.
-    #[must_use]
     pub fn summary(&self, seen: u64) -> VoteSummary {
         VoteSummary { accepted: self.accepted, count: self.head.count(), seen }
     }

@@ -80,7 +80,6 @@ pub struct Proposer<'a> {
 impl<'a> Proposer<'a> {
     /// Creates the proposer of the voter in `seat`. `kept` is the ballot of the last
     /// [`ProposerStep::Chosen`] of this process, and must not be used twice.
-    #[must_use]
     pub fn new(config: &'a VoterConfig, seat: Seat, kept: Option<Ballot>) -> Self {
         debug_assert!(usize::from(seat) < config.voters.len(), "only a voter proposes");
         Self {
@@ -167,7 +166,6 @@ impl<'a> Proposer<'a> {
     }
 
     /// Whether a majority has lacked writes that were chosen, so that some voter has lost its votes.
-    #[must_use]
     pub fn has_missed_writes(&self) -> bool {
         self.has_missed_writes
     }
@@ -204,7 +202,6 @@ impl<'a> Proposer<'a> {
 }
 
 /// Whether the replies of a majority to a read prove that the state they show is the current one.
-#[must_use]
 pub fn is_chosen(config: &VoterConfig, showings: &[VoteSummary]) -> bool {
     let Some(first) = showings.first() else { return false };
     // Voters may all have fetched a ballot of an earlier epoch that was never chosen.

@@ -195,7 +195,6 @@ pub enum SessionError<E> {
 
 impl<E> SessionError<E> {
     /// Returns the error for a message that is not valid at this point in the session.
-    #[must_use]
     pub fn unexpected() -> Self {
         Self::Malformed("unexpected message".to_owned())
     }

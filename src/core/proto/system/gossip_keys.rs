@@ -53,7 +53,6 @@ pub struct KeysInUse {
 
 impl KeysInUse {
     /// Uses a single key in both directions.
-    #[must_use]
     pub fn only(key: GossipKey) -> Self {
         Self { seals: key, others: Vec::new() }
     }
@@ -129,13 +128,11 @@ impl GossipKeys {
     }
 
     /// Returns whether `key` has been replaced.
-    #[must_use]
     pub fn is_retired(&self, key: GossipKey) -> bool {
         self.0.get(&key.name()).is_some_and(|known| known.key.is_none())
     }
 
     /// Returns whether a rotation is in progress.
-    #[must_use]
     pub fn is_changing(&self) -> bool {
         self.in_order().len() > 1
     }
@@ -150,7 +147,6 @@ impl GossipKeys {
 
     /// Returns the keys to use, or `None` if there are none. The sending key is the newest one that
     /// all `members` accept.
-    #[must_use]
     pub fn in_use(&self, members: &BTreeSet<NodeId>) -> Option<KeysInUse> {
         let all = self.in_order();
         let held = all.iter().rev().find(|(state, _)| members.is_subset(&state.holders));
@@ -181,7 +177,6 @@ impl GossipKeys {
     }
 
     /// Returns the members that have yet to confirm the current step.
-    #[must_use]
     pub fn waits_for(&self, members: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let all = self.in_order();
         let [_, .., (newest, _)] = all.as_slice() else {

@@ -59,13 +59,11 @@ impl SystemSet {
     }
 
     /// Returns whether the token is revoked.
-    #[must_use]
     pub fn is_revoked(&self, id: &str) -> bool {
         self.lists().any(|list| list.time_of(id).is_some())
     }
 
     /// Returns each revoked token with the latest time that it was revoked.
-    #[must_use]
     pub fn revoked(&self) -> BTreeMap<&TokenId, Timestamp> {
         let mut all = BTreeMap::new();
         for (id, at) in self.lists().flat_map(Revocations::iter) {

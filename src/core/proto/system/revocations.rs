@@ -21,7 +21,6 @@ pub struct TokenId(String);
 
 impl TokenId {
     /// Returns the id as text.
-    #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -116,7 +115,6 @@ impl Revocations {
 
 /// Returns how long a revocation must be kept for its token to have expired. This allows for `drift`
 /// twice, because the issuer's clock may have been fast and the revoker's slow.
-#[must_use]
 pub fn kept_for(lifetime_max: Duration, drift: Duration) -> Duration {
     lifetime_max.saturating_add(drift.saturating_mul(2))
 }

@@ -286,7 +286,6 @@ pub struct Pushed {
 
 impl Pushed {
     /// Estimates the encoded size.
-    #[must_use]
     pub fn size(&self) -> usize {
         record_bytes(self.key.as_bytes().len(), self.body.as_ref().map_or(0, Bytes::len) as u64)
     }
@@ -324,7 +323,6 @@ pub enum OfferMessage {
 }
 
 /// Estimates the encoded size of a record.
-#[must_use]
 pub fn record_bytes(key_bytes: usize, value_bytes: u64) -> usize {
     let value_bytes = usize::try_from(value_bytes).unwrap_or(usize::MAX);
     value_bytes.saturating_add(key_bytes).saturating_add(HEADER_BYTES)
@@ -332,7 +330,6 @@ pub fn record_bytes(key_bytes: usize, value_bytes: u64) -> usize {
 
 impl WireRecord {
     /// Pairs a record with its key.
-    #[must_use]
     pub fn new(key: Key, record: Record) -> Self {
         Self { key, header: record.header, body: record.body }
     }
@@ -354,7 +351,6 @@ impl WireRecord {
     }
 
     /// Estimates the encoded size of a record.
-    #[must_use]
     pub fn size(&self) -> usize {
         record_bytes(self.key.as_bytes().len(), self.body.len() as u64)
     }
@@ -366,7 +362,6 @@ impl WireRecord {
 pub struct WireError(pub String);
 
 /// Encodes a message.
-#[must_use]
 #[expect(clippy::expect_used, reason = "encoding plain data into memory cannot fail")]
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     bincode::serde::encode_to_vec(message, bincode::config::standard()).expect("plain data")
@@ -391,7 +386,6 @@ thread_local! {
 }
 
 /// Compresses `plain`, or returns `None` if that would save less than an eighth.
-#[must_use]
 pub fn pack(plain: &[u8]) -> Option<Vec<u8>> {
     if plain.len() < PACKED_BYTES_MIN {
         return None;

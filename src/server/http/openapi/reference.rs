@@ -15,7 +15,6 @@ const ERRORS: &str = "Errors are `application/problem+json` (RFC 9457), with a s
                       a `detail` that explains what to do. Any operation can return these:";
 
 /// Describes every operation's parameters, headers, bodies and errors, wrapped to `width`.
-#[must_use]
 pub fn reference(width: usize) -> String {
     let width = width.max(INDENT + TEXT_MIN);
     let row = |name: &str, text: &str| wrap(&format!("  {name}"), INDENT, text, width);

@@ -48,7 +48,6 @@ fn key_concurrency(caller: &Caller) -> usize {
 }
 
 /// Returns whether Consul's API keeps its own state under this key.
-#[must_use]
 pub fn is_reserved(key: &Key) -> bool {
     key.as_str().starts_with(RESERVED)
 }
@@ -61,7 +60,6 @@ pub struct Consul<'a> {
 
 impl<'a> Consul<'a> {
     /// Builds on the reads and writes of `ops`.
-    #[must_use]
     pub fn new(ops: &'a Arc<Ops>) -> Self {
         Self { ops }
     }

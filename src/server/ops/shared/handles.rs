@@ -92,7 +92,6 @@ pub struct LeaveRequest {
 
 impl Handles {
     /// Creates the handles of a node without a cluster or authentication.
-    #[must_use]
     pub fn standalone(
         store: Store,
         quorum: Quorum,

@@ -93,7 +93,6 @@ impl<'a> Disk<'a> {
     }
 
     /// Whether a call to the backups' disk is hanging.
-    #[must_use]
     pub fn is_backup_stalled(self) -> bool {
         self.store.shared.backups.is_stalled() || self.store.shared.backup_lists.is_stalled()
     }

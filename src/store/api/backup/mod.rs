@@ -96,7 +96,6 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
 impl Backup {
     /// Returns the files of the backup in `dir` that differ from its manifest. Data files are left
     /// out, because their checksums are verified on every read. A damaged log merely looks shorter.
-    #[must_use]
     pub fn damaged_logs(&self, dir: &Path) -> Vec<PathBuf> {
         let mut damaged = Vec::new();
         for (name, sum) in &self.files {
@@ -112,13 +111,11 @@ impl Backup {
     }
 
     /// The total size of the backup's files.
-    #[must_use]
     pub fn bytes(&self) -> u64 {
         self.files.values().map(|file| file.bytes).sum()
     }
 
     /// Reads the manifest in `dir`. Returns `None` if it is missing, corrupt or unsupported.
-    #[must_use]
     pub fn of(dir: &Path) -> Option<Self> {
         let text = fs::read(dir.join(MANIFEST)).ok()?;
         serde_json::from_slice(&text).ok().filter(|found: &Self| found.format == FORMAT)
@@ -127,7 +124,6 @@ impl Backup {
 
 /// Whether a directory with this name would be taken for a part of another backup, or for an
 /// unfinished one.
-#[must_use]
 pub fn is_reserved(name: &str) -> bool {
     name == DATABASE_DIR || name.ends_with(PARTIAL)
 }
@@ -212,7 +208,6 @@ fn sync_dir(path: &Path) -> io::Result<()> {
 }
 
 /// Returns a backup name based on the current time, such as `2026-12-20T223000Z`.
-#[must_use]
 pub fn name_at(clock: &Clock) -> String {
     let text = clock.now().rfc3339().replace(':', "");
     let seconds = text.split('.').next().unwrap_or_default();

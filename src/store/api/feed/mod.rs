@@ -17,7 +17,6 @@ pub use watchers::{Subscription, Watcher};
 
 impl Store {
     /// The handle for the feed.
-    #[must_use]
     pub fn feed(&self) -> Feed<'_> {
         Feed { store: self }
     }
@@ -31,14 +30,12 @@ pub struct Feed<'a> {
 
 impl Feed<'_> {
     /// The number of changes in the window and their size in bytes.
-    #[must_use]
     pub fn size(self) -> (u64, u64) {
         let log = self.store.shared.feed.window().log;
         (log.len(), log.bytes)
     }
 
     /// The position of the latest change. All changes up to it are visible to reads.
-    #[must_use]
     pub fn position(self) -> FeedPosition {
         self.store.shared.feed.window().latest()
     }

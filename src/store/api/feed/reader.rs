@@ -37,7 +37,6 @@ pub struct FeedReader {
 
 impl Feed<'_> {
     /// Returns a reader that starts at the end of the feed.
-    #[must_use]
     pub fn read_from_now(self) -> FeedReader {
         // Subscribe before taking the position, so that no change is missed.
         let ring = self.store.shared.feed.ring.subscribe();

@@ -82,14 +82,12 @@ pub struct Watcher {
 
 impl Feed<'_> {
     /// Watches `prefix` for changes after `since`, which defaults to the current position.
-    #[must_use]
     pub fn watch(self, prefix: Prefix, since: Option<FeedPosition>) -> Watcher {
         let read = since.unwrap_or_else(|| self.position());
         Watcher { store: self.store.clone(), prefix, read, backlog: VecDeque::new(), live: None }
     }
 
     /// Subscribes to changes in `scope`. Subscribe before reading, so that no change is missed.
-    #[must_use]
     pub fn changes(self, scope: Scope) -> Subscription {
         Subscription::subscribe(self.store, scope, 1)
     }

@@ -19,7 +19,6 @@ pub enum ChildPlace {
 
 impl ChildPlace {
     /// The full path, without a trailing `/`.
-    #[must_use]
     pub fn path(&self) -> &Key {
         match self {
             Self::Key(path) | Self::Dir(path) => path,
@@ -27,7 +26,6 @@ impl ChildPlace {
     }
 
     /// The smallest key that sorts after this child.
-    #[must_use]
     pub fn end(&self) -> Vec<u8> {
         match self {
             Self::Key(path) => [path.as_bytes(), &[0]].concat(),
@@ -49,13 +47,11 @@ pub struct ChildEntry {
 
 impl ChildEntry {
     /// A key, with the header of its live value.
-    #[must_use]
     pub fn of_key(key: Key, header: &Header) -> Self {
         Self { place: ChildPlace::Key(key), version: Some(header.version), dot: Some(header.dot) }
     }
 
     /// A directory.
-    #[must_use]
     pub fn of_dir(dir: Key) -> Self {
         Self { place: ChildPlace::Dir(dir), version: None, dot: None }
     }

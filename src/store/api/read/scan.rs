@@ -123,7 +123,6 @@ impl Store {
 
     /// Guesses, without reading the disk, whether a page of `limit` entries holds all of `prefix`, and
     /// [`Self::tag_of`] is the cheapest way to its tag.
-    #[must_use]
     pub fn is_small_range(&self, prefix: &Prefix, limit: usize) -> bool {
         let leaves_max = limit.min(SMALL_RANGE_RECORDS) / LEAF_RECORDS;
         let (from, to) = (prefix.first(), prefix.end());

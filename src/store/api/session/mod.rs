@@ -174,7 +174,6 @@ impl SyncSessions<'_> {
 
     /// Counts the local writes that `peer` has not seen. Returns `None` before the first session
     /// with it.
-    #[must_use]
     pub fn unseen(self, peer: NodeId) -> Option<u64> {
         let written = self.local_writes_in(&self.context());
         Some(written.without(self.store.shared.sync.seen_by_peer.lock().get(&peer)?).count())
@@ -207,19 +206,16 @@ impl SyncSessions<'_> {
     }
 
     /// The writes this node has seen. Records that it still stores may not be listed yet.
-    #[must_use]
     pub fn context(self) -> Arc<CausalContext> {
         self.store.shared.causal_state.lock().context.clone()
     }
 
     /// All writes that this process has made.
-    #[must_use]
     pub fn writes_so_far(self) -> Option<Run> {
         self.store.shared.causal_state.lock().stamps.last.map(Run::up_to)
     }
 
     /// Whether the node has ever served its cluster from this data directory.
-    #[must_use]
     pub fn is_bootstrapped(self) -> bool {
         self.store.shared.sync.is_bootstrapped.load(Ordering::Relaxed)
     }
@@ -238,7 +234,6 @@ impl SyncSessions<'_> {
 
     /// Whether the cluster is known to have data that this node may lack. Only meaningful before
     /// [`Self::is_bootstrapped`].
-    #[must_use]
     pub fn must_sync(self) -> bool {
         self.store.shared.sync.must_sync.load(Ordering::Relaxed)
     }
@@ -273,7 +268,6 @@ impl ContextSnapshot {
 
 impl Exchange {
     /// The context that the peer sent.
-    #[must_use]
     pub fn theirs(&self) -> Arc<CausalContext> {
         self.theirs.clone()
     }
@@ -288,7 +282,6 @@ impl Exchange {
     }
 
     /// Whether this session has removed live values.
-    #[must_use]
     pub fn has_discarded(&self) -> bool {
         self.discarded > 0
     }
@@ -373,7 +366,6 @@ impl Drop for Exchange {
 
 impl Store {
     /// The handle for replication.
-    #[must_use]
     pub fn sessions(&self) -> SyncSessions<'_> {
         SyncSessions { store: self }
     }

@@ -111,7 +111,6 @@ impl HubSide<'_> {
     }
 
     /// Whether a site has so many runs that it should merge them.
-    #[must_use]
     pub fn needs_floor(self, site: SiteNumber) -> bool {
         let context = self.store.sessions().context();
         context.runs_of(site).count()
@@ -119,7 +118,6 @@ impl HubSide<'_> {
     }
 
     /// Whether a site has used an eighth of the runs that it may have.
-    #[must_use]
     pub fn is_nearing_cap(self, site: SiteNumber) -> bool {
         let context = self.store.sessions().context();
         8 * context.runs_of(site).count() >= site_runs_max(&self.store.shared.settings, &context)

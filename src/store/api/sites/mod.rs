@@ -114,19 +114,16 @@ impl SharedRanges<'_> {
 
 impl Store {
     /// The handle for a hub.
-    #[must_use]
     pub fn hub(&self) -> HubSide<'_> {
         HubSide { store: self }
     }
 
     /// The handle for a site.
-    #[must_use]
     pub fn site(&self) -> SiteSide<'_> {
         SiteSide { store: self }
     }
 
     /// The handle for the reads that a hub and a site have in common.
-    #[must_use]
     pub fn shared_ranges(&self) -> SharedRanges<'_> {
         SharedRanges { store: self }
     }

@@ -28,13 +28,11 @@ pub struct OutboxBatch {
 
 impl SiteSide<'_> {
     /// Whether this is a site, and no hub has acknowledged this write of its own.
-    #[must_use]
     pub fn is_unsent(self, dot: Dot) -> bool {
         self.store.shared.is_site() && self.store.shared.causal_state.lock().context.contains(dot)
     }
 
     /// Counts the writes that [`Self::is_unsent`] is true of.
-    #[must_use]
     pub fn unsent(self) -> u64 {
         if self.store.shared.is_site() { self.store.sessions().context().count() } else { 0 }
     }

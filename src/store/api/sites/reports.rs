@@ -166,7 +166,6 @@ impl SiteReports {
     }
 
     /// Whether `site` has more reports than are listed.
-    #[must_use]
     pub fn has_more(&self, site: SiteNumber) -> bool {
         self.sites.get(&site).is_some_and(|examined| examined.has_more)
     }

@@ -18,14 +18,12 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 
 impl SiteSide<'_> {
     /// The scope of this site, which is empty until a hub has given one. `None` on a member.
-    #[must_use]
     pub fn scope(self) -> Option<Arc<SiteScope>> {
         self.store.shared.sites.scope()
     }
 
     /// The part of the scope that clients may use. It lacks a new prefix until all of its keys have
     /// arrived, or a client would take a part of them for the whole.
-    #[must_use]
     pub fn served_scope(self) -> Arc<SiteScope> {
         self.store.shared.sites.served.borrow().clone()
     }
@@ -56,7 +54,6 @@ impl SiteSide<'_> {
     }
 
     /// Whether this data directory has written under `actor`.
-    #[must_use]
     pub fn has_written_as(self, actor: u64) -> bool {
         self.store.shared.causal_state.lock().actors.contains(&actor)
     }
@@ -102,7 +99,6 @@ impl SiteSide<'_> {
     }
 
     /// Whether a repair has lost records, and no operator has accepted that yet. May block.
-    #[must_use]
     pub fn has_lost_data(self) -> bool {
         let found = self.store.shared.engine.get(Family::Meta, meta::DATA_LOST.as_bytes());
         found.is_ok_and(|found| found.is_some())

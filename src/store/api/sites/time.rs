@@ -50,7 +50,6 @@ impl SiteSide<'_> {
     }
 
     /// Whether the machine's clock has been set since the last [`Self::sync_to_hub_clock`].
-    #[must_use]
     pub fn has_machine_stepped(self) -> bool {
         let clocks @ ClockState { rules, clock, .. } = &self.store.shared.clocks;
         clocks.site_time().is_some_and(|SiteTime { error, .. }| {

@@ -9,7 +9,6 @@ use crate::state::VoteState;
 
 impl Store {
     /// The handle for the quorum.
-    #[must_use]
     pub fn votes(&self) -> Votes<'_> {
         Votes { store: self }
     }

@@ -37,7 +37,6 @@ impl Votes<'_> {
     }
 
     /// How often storage has been reopened, which can take back commits that were not synced.
-    #[must_use]
     pub fn reopenings(self) -> u64 {
         self.store.shared.reopenings.load(Ordering::SeqCst)
     }

@@ -21,7 +21,6 @@ const IDLE_AFTER: Duration = Duration::from_secs(60);
 
 impl Votes<'_> {
     /// The view as of the last commit.
-    #[must_use]
     pub fn view(self) -> QuorumView {
         self.state().view()
     }
@@ -129,7 +128,6 @@ impl Votes<'_> {
     }
 
     /// Returns this node's vote, and how many of the register's writes its replica had seen before.
-    #[must_use]
     pub fn vote(self, config: &VoterConfig, register: Register) -> (Vote, u64) {
         let seen = self.seen(config, register);
         (self.state().committed.lock().get(register), seen)
@@ -157,7 +155,6 @@ impl Votes<'_> {
     }
 
     /// Returns the ballot that this node has accepted for each register.
-    #[must_use]
     pub fn accepted_ballots(self) -> BTreeMap<Register, Ballot> {
         let votes = self.state().committed.lock();
         votes.all.iter().filter_map(|(register, vote)| Some((*register, vote.accepted?))).collect()
@@ -166,7 +163,6 @@ impl Votes<'_> {
     /// Returns the registers whose vote and replica do not have the same writes, with their
     /// ballots. A register is only swept by an attempt, so this includes idle ones that have
     /// something to drop.
-    #[must_use]
     pub fn registers_needing_round(self) -> BTreeMap<Register, Option<Ballot>> {
         let context = self.store.sessions().context();
         let past = self.store.clocks().gc_horizon().minus(IDLE_AFTER);
@@ -186,7 +182,6 @@ impl Votes<'_> {
     }
 
     /// Notes whether a register lacks writes that were chosen. Returns whether that is news.
-    #[must_use]
     pub fn note_lost(self, register: Register, is_lost: bool) -> bool {
         let lost = &mut self.state().committed.lock().lost;
         if is_lost { lost.insert(register) } else { lost.remove(&register) }
@@ -198,7 +193,6 @@ impl Votes<'_> {
     }
 
     /// What [`Self::note_foreign_quorum`] was given.
-    #[must_use]
     pub fn foreign_quorum(self) -> Option<String> {
         self.state().foreign.get().cloned()
     }
@@ -216,14 +210,12 @@ impl Votes<'_> {
 
     /// The name that [`Self::note_copied_voter`] was last given in this generation of the quorum. A
     /// recovery writes all strong keys again, and so ends any divergence.
-    #[must_use]
     pub fn copied_voter(self) -> Option<String> {
         let (seed, name) = self.state().copied_voter.lock().clone()?;
         (seed == self.view().config.seed).then_some(name)
     }
 
     /// The number of registers that lack writes which were chosen.
-    #[must_use]
     pub fn lost_registers(self) -> usize {
         self.state().lost_registers()
     }

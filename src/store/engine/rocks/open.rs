@@ -335,7 +335,6 @@ fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> StorageError {
 }
 
 /// Whether the RocksDB in this process has `deploy/release/rocksdb.patch`.
-#[must_use]
 pub fn is_patched() -> bool {
     Options::default().get_options_from_string("is_patched_for_kvs=true").is_ok()
 }

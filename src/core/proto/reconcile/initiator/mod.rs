@@ -88,7 +88,6 @@ impl Initiator {
     ///
     /// # Panics
     /// Panics if `limits` is invalid.
-    #[must_use]
     pub fn new(limits: SessionLimits, seen: Arc<CausalContext>) -> Self {
         limits.check_invariants();
         Self {
@@ -110,7 +109,6 @@ impl Initiator {
     }
 
     /// Returns the statistics so far. They remain valid after an error.
-    #[must_use]
     pub fn tally(&self) -> SessionTally {
         self.tally
     }
@@ -121,13 +119,11 @@ impl Initiator {
     }
 
     /// Returns whether any known difference is still unresolved.
-    #[must_use]
     pub fn differs(&self) -> bool {
         !self.tasks.is_empty()
     }
 
     /// Returns the responder's initial summary, once it has arrived.
-    #[must_use]
     pub fn peer(&self) -> Option<StoreSummary> {
         self.peer
     }

@@ -81,7 +81,6 @@ impl PublicKeys {
     }
 
     /// Returns the ids of the keys, in order. A token names its key by one of them, as `kid`.
-    #[must_use]
     pub fn thumbprints(&self) -> Vec<String> {
         self.0.keys().cloned().collect()
     }
@@ -177,7 +176,6 @@ impl SigningKey {
     }
 
     /// Returns the id that appears as `kid` in tokens signed with this key.
-    #[must_use]
     pub fn thumbprint(&self) -> String {
         thumbprint(&self.public)
     }

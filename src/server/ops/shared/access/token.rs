@@ -132,7 +132,6 @@ pub enum TokenError {
 
 impl Claims {
     /// Returns `exp` as a timestamp.
-    #[must_use]
     pub fn expires_at(&self) -> Timestamp {
         Timestamp::saturating(self.exp.saturating_mul(1_000_000))
     }
@@ -153,7 +152,6 @@ impl Claims {
 }
 
 /// Returns a token with these claims.
-#[must_use]
 pub fn sign(claims: &Claims, key: &SigningKey) -> String {
     let header = json!({ "typ": "JWT", "alg": "EdDSA", "kid": key.thumbprint() });
     let encode = |part: Value| BASE64_URL_SAFE_NO_PAD.encode(part.to_string());
