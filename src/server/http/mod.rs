@@ -115,6 +115,6 @@ pub async fn serve(
     let remote =
         Server::new(&ops, https, stop.clone()).serve(Listener::Tcp(listener), router.clone());
     futures_util::future::join(remote, local).await;
-    // These finish when the writer replies or exits.
+    // A strong write can take until `quorum.timeout`, which is not worth waiting for.
     let _ = tokio::time::timeout(ops.config().limits.shutdown_wait, ops.finish_writes()).await;
 }

@@ -417,7 +417,7 @@ impl Handles {
         if *self.catching_up.borrow() { Err(Error::fixed(Code::Syncing, detail)) } else { Ok(()) }
     }
 
-    /// Fails if this node is unfit for `duty`.
+    /// Fails if this node is unfit for `purpose`.
     pub(super) fn check_readiness(&self, purpose: ReadyFor) -> Result<(), Error> {
         let verdict = self.store.check_readiness(purpose, *self.syncing.borrow());
         // Only its hub can tell a site that its clock is wrong.
