@@ -210,6 +210,10 @@ fn checked_json<'a>(hash: &[u8; 32], body: &'a [u8]) -> Option<&'a RawValue> {
 /// twice the value's size, and an exported line must fit wherever its base64 would.
 fn plain_text(body: &[u8], form: ContentForm) -> Option<&str> {
     let text = str::from_utf8(body).ok()?;
+    // No escape adds more than five bytes.
+    if 5 * body.len() <= ESCAPE_BYTES_FREE {
+        return Some(text);
+    }
     let growth = body.iter().map(|byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 1,
         _ if *byte < b' ' => 5,

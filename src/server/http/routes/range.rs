@@ -22,7 +22,7 @@ use crate::http::extract::{
 };
 use crate::http::respond::{self, JSON, NDJSON};
 use crate::ops::{Answered, Error, Listing, Lists, Ops, Reserved, Scan, ScanStream};
-use kvs_client::api::{self, Child, Children, EndLine, Envelope, Erased};
+use kvs_client::api::{self, Child, Children, EndLine, Erased};
 use kvs_core::model::{Condition, Key, Prefix};
 use kvs_store::{ChildEntry, ChildPlace, Page};
 
@@ -140,15 +140,12 @@ async fn page_response(
     let unsent: Vec<_> =
         page.value.items.iter().map(|(_, it)| ops.is_unsent(it.header.dot)).collect();
     let text = page.render(move |page, to| {
-        let items = page.items.iter().zip(unsent);
+        let mut items: Vec<_> =
+            page.items.iter().map(|(key, entry)| envelope::of_entry(key, entry, form)).collect();
+        items.iter_mut().zip(unsent).for_each(|(item, unsent)| item.unsent = unsent);
         let body = api::ScanPage {
             prefix: prefix.as_str().to_owned(),
-            items: items
-                .map(|((key, entry), unsent)| Envelope {
-                    unsent,
-                    ..envelope::of_entry(key, entry, form)
-                })
-                .collect(),
+            items,
             next: page.next.clone().map(|key| encode_cursor(&ChildPlace::Key(key))),
         };
         respond::write_json(&body, to)
