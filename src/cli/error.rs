@@ -46,6 +46,9 @@ pub(crate) enum CliError {
     /// The same request may succeed later.
     #[error(transparent)]
     Temporary(Box<CliError>),
+    /// The write has succeeded, but is not known to have the copies that `--copies` asks for.
+    #[error(transparent)]
+    TooFewCopies(Box<CliError>),
     /// Exits with this status without printing anything.
     #[error("the command exited with status {0}")]
     Exit(u8),
@@ -159,7 +162,9 @@ impl CliError {
     fn rejection(&self) -> Option<&ErrorResponse> {
         match self {
             Self::Rejected(rejection) => Some(rejection),
-            Self::Context { cause, .. } | Self::Temporary(cause) => cause.rejection(),
+            Self::Context { cause, .. } | Self::Temporary(cause) | Self::TooFewCopies(cause) => {
+                cause.rejection()
+            }
             _ => None,
         }
     }
@@ -191,6 +196,7 @@ impl CliError {
                 _ => (3, "unexpected_answer"),
             },
             Self::Context { cause, .. } | Self::Temporary(cause) => cause.exit_status_and_code(),
+            Self::TooFewCopies(_) => (4, "too_few_copies"),
             Self::Exit(status) => (*status, "command_failed"),
             Self::Node(error) => (error.exit_code(), "node_failed"),
         }

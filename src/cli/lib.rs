@@ -2,8 +2,8 @@
 //!
 //! Results go to standard output and everything else to standard error, so every command can be
 //! used in a pipeline. Exit statuses are stable: 0 for success, 1 for a rejected request, 2 for a
-//! usage or configuration error, and 3 for an unreachable node. Client commands only use the HTTP
-//! API.
+//! usage or configuration error, 3 for an unreachable node, and 4 for a write that lacks its copies.
+//! Client commands only use the HTTP API.
 //!
 //! The commands are in `data` (keys), `fleet` (rollouts), `cluster` (nodes) and `offline` (local
 //! files). They reach a node through `client` and print through `output`.
@@ -35,7 +35,7 @@ use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::runtime::Builder;
 
-use self::client::{Client, ClientOptions};
+use self::client::{Client, ClientOptions, CopiesOption};
 use self::cluster::init::{self, ClusterCommand};
 use self::cluster::{backup, deploy, manage, quorum, site, ui};
 pub use self::data::lines;
@@ -72,7 +72,8 @@ Under strong/, a majority of the voters decides each request, so swaps and locks
 cluster. For other keys, they are atomic on a single node, and work even while it is cut off.
 
 With -o json, errors are printed to standard error as a JSON object with `code` and `detail`.
-Exit status: 0 success, 1 request rejected, 2 usage or configuration error, 3 node unreachable.
+Exit status: 0 success, 1 request rejected, 2 usage or configuration error, 3 node unreachable,
+4 written, but with fewer copies than --copies asks for.
 Run `kvs COMMAND --help` for details on a command.";
 
 static VERSION: std::sync::LazyLock<String> = std::sync::LazyLock::new(|| {
@@ -181,6 +182,8 @@ enum Command {
         from: PathBuf,
         #[command(flatten)]
         wait: WaitOption,
+        #[command(flatten)]
+        copies: CopiesOption,
     },
     /// Run a command while holding a lock
     Lock(lock::Lock),
@@ -452,7 +455,9 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Cas(command) => block_on(cas::cas(&open()?, command, out)),
         Command::History(command) => block_on(history::history(&open()?, &command, out)),
         Command::Superseded(command) => block_on(superseded::superseded(&open()?, command, out)),
-        Command::Txn { from, wait } => block_on(txn::txn(&open()?, &from, wait, out)),
+        Command::Txn { from, wait, copies } => {
+            block_on(txn::txn(&open()?, &from, wait, copies, out))
+        }
         Command::Scan(command) => block_on(listing::scan(&open()?, &command, out)),
         Command::Ls { under, consistency } => {
             block_on(listing::ls(&open()?, &under.prefix, &consistency, out))

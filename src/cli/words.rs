@@ -61,6 +61,17 @@ fn parse_sum(text: &str) -> Option<Duration> {
     total.filter(|total| *total <= DURATION_MAX)
 }
 
+/// The longest wait the API accepts.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(300);
+
+pub(crate) fn parse_wait(text: &str) -> Result<Duration, String> {
+    match parse_duration(text) {
+        Ok(wait) if wait <= WAIT_MAX => Ok(wait),
+        Ok(_) => Err("a request can wait at most 5m; repeat the command to wait longer".to_owned()),
+        Err(error) => Err(error),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

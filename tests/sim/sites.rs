@@ -10,6 +10,7 @@ mod ageing;
 mod audit;
 mod backlogs;
 mod client;
+mod copies;
 mod decade;
 mod faults;
 mod fleet;

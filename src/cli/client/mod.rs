@@ -1,6 +1,7 @@
 //! How commands talk to a node. [`kvs_client::interactive`] decides on retries and failover, and this
 //! module adds the timeouts and the messages of the command line.
 
+mod copies;
 mod options;
 mod rejection;
 pub(crate) mod retry;
@@ -12,6 +13,7 @@ use std::time::Duration;
 use reqwest::header::{CONTENT_TYPE, TRANSFER_ENCODING};
 use reqwest::{Method, Response};
 
+pub(crate) use self::copies::CopiesOption;
 pub(crate) use self::options::ClientOptions;
 use self::rejection::read_rejection;
 use super::error::{CliError, ErrorResponse, Result};
@@ -33,6 +35,7 @@ pub(crate) struct Client {
     pub nodes: interactive::Client,
     waits: bool,
     is_pinned: bool,
+    copies: CopiesOption,
     /// The `--ca` file, for error messages.
     ca: Option<PathBuf>,
 }
@@ -43,7 +46,8 @@ impl Client {
         let options = connection.for_library()?;
         let nodes = interactive::Client::new(&options, crate::notice)
             .map_err(|error| trust::ca_load_error(&error, options.ca.as_deref()))?;
-        Ok(Self { nodes, waits: true, is_pinned: false, ca: options.ca })
+        let copies = CopiesOption::default();
+        Ok(Self { nodes, waits: true, is_pinned: false, copies, ca: options.ca })
     }
 
     /// Returns a client that waits for a busy node, or one that gives each node a single attempt.

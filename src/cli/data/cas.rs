@@ -10,10 +10,11 @@ use reqwest::header::CONTENT_TYPE;
 use serde_json::value::to_raw_value;
 use uuid::Uuid;
 
-use super::write::{Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, send_write};
-use crate::client::{Client, NodeRequest, key_path};
+use super::write::{
+    Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, send_write, warn_if_written,
+};
+use crate::client::{Client, CopiesOption, NodeRequest, key_path};
 use crate::error::{CliError, Result};
-use crate::notice;
 use crate::output::Output;
 use kvs_client::api::Base64;
 use kvs_client::api::manifest::is_head;
@@ -83,6 +84,8 @@ pub(crate) struct Cas {
     #[command(flatten)]
     retry: Retry,
     #[command(flatten)]
+    copies: CopiesOption,
+    #[command(flatten)]
     wait: WaitOption,
 }
 
@@ -95,12 +98,9 @@ pub(crate) async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Res
     let key = args.key.clone();
     let verb = if args.delete { "deleted" } else { "swapped" };
     let wait = args.wait;
+    let client = &client.with_copies(args.copies, args.key.is_strong(), args.retry.uuid).await?;
     let (swap, warning) = OwnedSwap::from_arguments(client, args, &mut io::stdin()).await?;
-    swap.send(client, &key, wait, verb, out).await?;
-    if let Some(warning) = warning {
-        notice(&warning);
-    }
-    Ok(())
+    warn_if_written(swap.send(client, &key, wait, verb, out).await, warning)
 }
 
 /// Expects the version with this UUID, or a missing key if `uuid` is `None`.
@@ -209,6 +209,7 @@ mod tests {
             types: TypeOptions::default(),
             life: TtlArg::default(),
             retry: Retry::default(),
+            copies: CopiesOption::default(),
             wait: WaitOption::default(),
         }
     }

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::write::{WaitOption, read_all};
-use crate::client::{Client, NodeRequest};
+use crate::client::{Client, CopiesOption, NodeRequest};
 use crate::error::{CliError, Result};
 use crate::output::envelope::{EnvelopeExt, Keyed, abbreviate, or_dash};
 use crate::output::{Grid, Output, printable};
@@ -58,21 +58,27 @@ pub(crate) async fn txn(
     client: &Client,
     from: &Path,
     wait: WaitOption,
+    copies: CopiesOption,
     out: &mut Output<'_>,
 ) -> Result {
     let text = read(from)?;
     // If this does not parse, the node rejects it and says why.
     let file: TxnFile = serde_json::from_slice(&text).unwrap_or_default();
+    let mut operations = file.success.iter().chain(&file.failure).flat_map(BTreeMap::values);
+    let is_strong = operations.any(|it| Key::parse(&it.key).is_ok_and(|key| key.is_strong()));
+    let client = &client.with_copies(copies, is_strong, file.uuid).await?;
     let request = NodeRequest::write(Method::POST, &wait.append_to("/txn".to_owned()))
         .header(CONTENT_TYPE, ContentType::json().as_str())
         .uuid(file.uuid)
         .body(text);
-    let body = client.fetch(request, wait.timeout()).await?;
-    let outcome: TxnOutcome<'_> = client.parse(&body)?;
-    if out.is_json() {
-        return out.json(&body);
-    }
-    out.line(&describe_outcome(&file, &outcome))?;
+    let (body, confirmed) =
+        client.finish_write(client.send_within(request, wait.timeout()).await?).await?;
+    let outcome = client.parse(&body)?;
+    confirmed.and(if out.is_json() { out.json(&body) } else { print_outcome(&file, &outcome, out) })
+}
+
+fn print_outcome(file: &TxnFile, outcome: &TxnOutcome<'_>, out: &mut Output<'_>) -> Result {
+    out.line(&describe_outcome(file, outcome))?;
     if outcome.results.is_empty() {
         return Ok(());
     }
@@ -193,7 +199,9 @@ mod tests {
         file.write_all(text.as_bytes()).unwrap();
         let from = file.path();
         let wait = WaitOption::default();
-        let (text, ended) = run(format, async |out| txn(&node.client(), from, wait, out).await);
+        let (text, ended) = run(format, async |out| {
+            txn(&node.client(), from, wait, CopiesOption::default(), out).await
+        });
         let requests = node.requests().into_iter();
         (
             text,
@@ -263,7 +271,9 @@ mod tests {
         let node = Canned::new(|_| response("200 OK", "", ""));
         let from = Path::new("no/such/file");
         let wait = WaitOption::default();
-        let (_, ended) = run(Format::Text, async |out| txn(&node.client(), from, wait, out).await);
+        let (_, ended) = run(Format::Text, async |out| {
+            txn(&node.client(), from, wait, CopiesOption::default(), out).await
+        });
         assert_eq!(ended.map_err(|e| e.exit_code()), Err(2));
     }
 }

@@ -13,13 +13,13 @@ use uuid::Uuid;
 use super::listing::ConsistencyOption;
 use super::write::{
     Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
-    send_write,
+    send_write, warn_if_written,
 };
-use crate::client::{Client, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
+use crate::client::{Client, CopiesOption, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
 use crate::error::{CliError, Result};
 use crate::output::Output;
+use crate::print_error;
 use crate::words::{count, parse_duration};
-use crate::{notice, print_error};
 use kvs_client::api::{Envelope, Erased, Written};
 use kvs_core::model::{Key, Prefix, duration, json};
 
@@ -59,6 +59,8 @@ pub(crate) struct Put {
     #[command(flatten)]
     retry: Retry,
     #[command(flatten)]
+    copies: CopiesOption,
+    #[command(flatten)]
     wait: WaitOption,
 }
 
@@ -85,27 +87,33 @@ pub(crate) struct Del {
     #[command(flatten)]
     retry: Retry,
     #[command(flatten)]
+    copies: CopiesOption,
+    #[command(flatten)]
     wait: WaitOption,
 }
 
 /// Runs `action` on each key. Like `cat` and `rm`, it continues past missing keys and then fails.
+/// It also continues past a write that lacks its copies.
 async fn for_each_key(
     keys: &[Key],
     out: &mut Output<'_>,
     action: impl AsyncFn(&Key, &mut Output<'_>) -> Result,
 ) -> Result {
-    let mut outcome = Ok(());
+    let mut status = 0;
     for key in keys {
         match action(key, out).await {
-            Err(error) if keys.len() > 1 && error.code() == "key_not_found" => {
-                out.flush()?;
+            Err(error)
+                if keys.len() > 1 && matches!(error.code(), "key_not_found" | "too_few_copies") =>
+            {
+                // A closed pipe must not hide this failure.
+                let _ = out.flush();
                 print_error(&error, out.format());
-                outcome = Err(CliError::Exit(error.exit_code()));
+                status = status.max(error.exit_code());
             }
             done => done?,
         }
     }
-    outcome
+    if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
 pub(crate) async fn get_all(
@@ -144,6 +152,7 @@ async fn get(
 
 pub(crate) async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Result {
     let value = args.types.read_value(args.value, &mut io::stdin().lock())?;
+    let client = &client.with_copies(args.copies, args.key.is_strong(), args.retry.uuid).await?;
     let (content_type, warning) =
         value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
     let path = key_path("kv", &args.key) + &args.life.ttl.map(TtlOption::query).unwrap_or_default();
@@ -153,14 +162,14 @@ pub(crate) async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Res
         request = request.header(IF_NONE_MATCH, "*");
     }
     let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
-    send_write(client, request.body(value.bytes), args.wait, "put", out).await?;
-    if let Some(warning) = warning {
-        notice(&warning);
-    }
-    Ok(())
+    let sent = send_write(client, request.body(value.bytes), args.wait, "put", out).await;
+    warn_if_written(sent, warning)
 }
 
 pub(crate) async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Result {
+    let is_strong =
+        args.keys.iter().any(Key::is_strong) || args.prefix.as_ref().is_some_and(Prefix::is_strong);
+    let client = &client.with_copies(args.copies, is_strong, args.retry.uuid).await?;
     if let Some(prefix) = &args.prefix {
         return del_prefix(client, prefix, args.all, out).await;
     }
@@ -183,9 +192,10 @@ async fn del_prefix(client: &Client, prefix: &Prefix, all: bool, out: &mut Outpu
     }
     let all = if all { "?all=true" } else { "" };
     let request = NodeRequest::write(Method::DELETE, &format!("{path}{all}"));
-    let body = client.fetch(request, LONG_TIMEOUT).await?;
+    let (body, copied) =
+        client.finish_write(client.send_within(request, LONG_TIMEOUT).await?).await?;
     let Erased { deleted } = client.parse(&body)?;
-    out.json_or_text(&body, &format!("deleted {}", count(deleted, "key")))
+    copied.and(out.json_or_text(&body, &format!("deleted {}", count(deleted, "key"))))
 }
 
 const PATCH_HELP: &str = r#"Examples:
@@ -216,12 +226,15 @@ pub(crate) struct PatchArgs {
     ttl: Option<TtlOption>,
     #[command(flatten)]
     retry: Retry,
+    #[command(flatten)]
+    copies: CopiesOption,
 }
 
 pub(crate) async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>) -> Result {
     let patch = read_value(args.json, &mut io::stdin().lock())?.bytes;
     json::check(&patch)
         .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}")))?;
+    let client = &client.with_copies(args.copies, args.key.is_strong(), args.retry.uuid).await?;
     let is_list = patch.trim_ascii_start().starts_with(b"[");
     let form = if is_list { "json-patch" } else { "merge-patch" };
     let at = key_path("kv", &args.key) + &args.ttl.map(TtlOption::query).unwrap_or_default();
@@ -283,6 +296,8 @@ pub(crate) struct Touch {
     #[command(flatten)]
     retry: Retry,
     #[command(flatten)]
+    copies: CopiesOption,
+    #[command(flatten)]
     wait: WaitOption,
 }
 
@@ -296,6 +311,7 @@ fn parse_ttl(text: &str) -> Result<String, String> {
 }
 
 pub(crate) async fn touch(client: &Client, args: &Touch, out: &mut Output<'_>) -> Result {
+    let client = &client.with_copies(args.copies, args.key.is_strong(), args.retry.uuid).await?;
     let path = key_path("touch", &args.key) + "?ttl=" + &args.ttl;
     let request = NodeRequest::write_key(Method::POST, &args.wait.append_to(path), &args.key);
     let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
@@ -328,6 +344,7 @@ mod tests {
             types: TypeOptions::default(),
             life: TtlArg::default(),
             retry: Retry::default(),
+            copies: CopiesOption::default(),
             wait: WaitOption::default(),
         };
         let (text, ended) =
@@ -365,6 +382,7 @@ mod tests {
             types: TypeOptions::default(),
             life: TtlArg { ttl: TtlOption::parse("15m").ok() },
             retry: retry(),
+            copies: CopiesOption::default(),
             wait: WaitOption::default(),
         };
         let (text, ended) = run(Format::Text, async |out| put(&node.client(), args, out).await);
@@ -376,6 +394,7 @@ mod tests {
             prefix: None,
             all: false,
             retry: retry(),
+            copies: CopiesOption::default(),
             wait: WaitOption::default(),
         };
         let (_, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
@@ -425,6 +444,7 @@ mod tests {
             prefix: None,
             all: false,
             retry: Retry::default(),
+            copies: CopiesOption::default(),
             wait: WaitOption::default(),
         };
         let (text, ended) = run(Format::Text, async |out| del(&node.client(), &args, out).await);
@@ -452,6 +472,7 @@ mod tests {
                 },
                 life: TtlArg::default(),
                 retry: Retry::default(),
+                copies: CopiesOption::default(),
                 wait: WaitOption::default(),
             };
             run(Format::Text, async |out| put(&node.client(), args, out).await).1

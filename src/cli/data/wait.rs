@@ -7,10 +7,10 @@ use reqwest::header::IF_NONE_MATCH;
 use tokio::time::sleep;
 use uuid::Uuid;
 
-use super::write::{WAIT_MAX, WaitOption, parse_uuid};
+use super::write::{WaitOption, parse_uuid};
 use crate::client::{Client, NodeRequest, key_path};
 use crate::error::{CliError, Result};
-use crate::words::parse_duration;
+use crate::words::{WAIT_MAX, parse_duration};
 use kvs_core::model::Key;
 use kvs_runtime::clock::Clock;
 

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, key_path};
 use crate::error::{CliError, Result};
 use crate::output::{Output, SHORT_ID_CHARS};
-use crate::words::parse_duration;
+use crate::words::{WAIT_MAX, parse_duration, parse_wait};
 use kvs_client::api::Written;
 use kvs_core::model::{ContentType, Key, duration, json};
 
@@ -311,7 +311,7 @@ pub(crate) async fn send_and_describe(
         }
         response => response?,
     };
-    let body = client.read_body(response).await?;
+    let (body, copied) = client.finish_write(response).await?;
     let written = client.parse(&body)?;
     let start = describe(&written);
     let Written { uuid, timestamp, expires_at, .. } = written;
@@ -320,7 +320,18 @@ pub(crate) async fn send_and_describe(
         None => format!("  expires={at}"),
     });
     let expires = expires.unwrap_or_default();
-    out.json_or_text(&body, &format!("{start}  uuid={uuid}  timestamp={timestamp}{expires}"))
+    // The verdict comes first, because a closed pipe counts as success.
+    copied.and(
+        out.json_or_text(&body, &format!("{start}  uuid={uuid}  timestamp={timestamp}{expires}")),
+    )
+}
+
+/// Prints the `warning` about a write, unless the write has failed.
+pub(crate) fn warn_if_written(sent: Result, warning: Option<String>) -> Result {
+    if let (Ok(()) | Err(CliError::TooFewCopies(_)), Some(warning)) = (&sent, warning) {
+        crate::notice(&warning);
+    }
+    sent
 }
 
 /// The time to live for a write.
@@ -362,9 +373,6 @@ impl Serialize for TtlOption {
     }
 }
 
-/// The longest wait the API accepts.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(300);
-
 /// The `--wait` option.
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct WaitOption {
@@ -391,14 +399,6 @@ impl WaitOption {
     /// Returns the response timeout, extended by the wait.
     pub(crate) fn timeout(self) -> Duration {
         RESPONSE_TIMEOUT + self.wait.unwrap_or_default()
-    }
-}
-
-fn parse_wait(text: &str) -> Result<Duration, String> {
-    match parse_duration(text) {
-        Ok(wait) if wait <= WAIT_MAX => Ok(wait),
-        Ok(_) => Err("a request can wait at most 5m; repeat the command to wait longer".to_owned()),
-        Err(error) => Err(error),
     }
 }
 

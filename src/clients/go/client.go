@@ -226,7 +226,7 @@ func (c *Client) Patch(
 		}
 		var written envelope
 		got, err := c.nodes.send(ctx, r, &written)
-		c.seen.remember(got.seen, key)
+		c.seen.remember(got, key)
 		isTest := ttl == 0 || exists == (details(err).current.UUID != "")
 		if Code(err) != "precondition_failed" || isTest {
 			return written.Data, err
@@ -307,6 +307,32 @@ func (c *Client) ListWith(ctx context.Context, prefix string, options ListOption
 	}
 }
 
+// WaitForCopies waits until that many nodes have this client's last write of key on disk, or a later
+// write of the key, and returns how many do. After a transaction, name any key that it has written
+// to wait for all of its writes. The client asks the node that accepted the write, once.
+//
+// WaitForCopies fails with "too_few_copies" after wait, or after 5 seconds if wait is 0, and with
+// "bad_request" if the cluster has fewer nodes. It also fails if the key is strong, or not among the
+// last 10,000 that this client has written. Whatever the error, the write stands and keeps
+// replicating.
+func (c *Client) WaitForCopies(
+	ctx context.Context, key string, copies int, wait time.Duration,
+) (int, error) {
+	last, isKnown := c.seen.last(key)
+	if !isKnown {
+		return 0, fmt.Errorf("%s is not a local key that this client has written lately", key)
+	}
+	wait = or(wait, 5*time.Second)
+	path := fmt.Sprintf("/copies?min=%d&wait=%s", copies, duration(wait))
+	m := message{"GET", path, map[string]string{"Kvs-Seen": last.token}, nil, wait + c.nodes.timeout}
+	var found struct{ Copies int }
+	if _, failed := c.nodes.endpoints[last.node].fetch(ctx, m, &found); failed != nil {
+		failed.cause = ctx.Err()
+		return 0, failed
+	}
+	return found.Copies, nil
+}
+
 // IsConnected reports whether the node that serves this client's local keys is connected to another
 // member (or to a hub, if the node is a site). If no node answers, it returns false and no error.
 // It fails with "feature_disabled" if the node is older than 0.3.0.
@@ -335,7 +361,7 @@ func (c *Client) readWithin(
 
 func (c *Client) write(ctx context.Context, key string, r request) (written Version, err error) {
 	got, err := c.nodes.send(ctx, r, &written)
-	c.seen.remember(got.seen, key)
+	c.seen.remember(got, key)
 	return written, err
 }
 

@@ -46,6 +46,7 @@ func (r request) isSettledBy(code string) bool {
 
 type reply struct {
 	seen    string
+	node    int  // the node that has answered
 	inDoubt bool // whether an earlier attempt may have taken effect
 }
 
@@ -64,10 +65,10 @@ func (n *nodes) send(ctx context.Context, r request, into any) (reply, error) {
 	var failed *Error
 	for {
 		if seen, failed = n.attempt(ctx, node, r, uuid, inDoubt, into); failed == nil {
-			return reply{seen, inDoubt}, nil
+			return reply{seen, node, inDoubt}, nil
 		}
 		if failed.Code == "already_stored" {
-			return reply{failed.seen, true}, nil
+			return reply{failed.seen, node, true}, nil
 		}
 		isOver := time.Since(began) >= or(r.retryFor, n.retryFor)
 		if failed.freshUUID != "" && !inDoubt && !(isOver && isRedated) {

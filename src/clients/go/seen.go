@@ -30,6 +30,7 @@ type seenWrites struct {
 type seenWrite struct {
 	key, token string
 	received   time.Time
+	node       int // the node that has accepted the write
 }
 
 // seenTokens has the tokens for one request, and when each was received.
@@ -46,21 +47,31 @@ func (tokens seenTokens) header() string {
 	return strings.Join(live, ",")
 }
 
-func (s *seenWrites) remember(token string, keys ...string) {
+func (s *seenWrites) remember(got reply, keys ...string) {
 	s.mutex.Lock()
 	defer s.mutex.Unlock()
 	if s.writes == nil {
 		s.writes, s.order = map[string]*list.Element{}, list.New()
 	}
 	for _, key := range keys {
-		if token != "" && !isStrong(key) {
+		if got.seen != "" && !isStrong(key) {
 			s.remove(s.writes[key])
-			s.writes[key] = s.order.PushBack(seenWrite{key, token, seenClock()})
+			s.writes[key] = s.order.PushBack(seenWrite{key, got.seen, seenClock(), got.node})
 		}
 	}
 	for len(s.writes) > seenKeysMax {
 		s.remove(s.order.Front())
 	}
+}
+
+// last returns the last write of key, however old.
+func (s *seenWrites) last(key string) (write seenWrite, isKnown bool) {
+	s.mutex.Lock()
+	defer s.mutex.Unlock()
+	if found := s.writes[key]; found != nil {
+		return found.Value.(seenWrite), true
+	}
+	return write, false
 }
 
 // of returns the latest tokens of keys that fit into a request.

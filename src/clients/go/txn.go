@@ -43,7 +43,7 @@ func (c *Client) Txn(ctx context.Context, txn any) (outcome Outcome, err error) 
 	if _, writes = lists.Failure.keys(); outcome.Succeeded {
 		_, writes = lists.Success.keys()
 	}
-	c.seen.remember(got.seen, writes...)
+	c.seen.remember(got, writes...)
 	// As with a swap, an earlier attempt may be why the comparisons have failed.
 	if got.inDoubt && !r.isStrong && !outcome.Succeeded {
 		detail := "an earlier attempt of the transaction may have succeeded"

@@ -174,6 +174,22 @@ export class Client {
     return runTxn(this.#nodes, lists, signal);
   }
 
+  /** @type {Api['waitForCopies']} */
+  async waitForCopies(key, options) {
+    const { copies = 2, wait = 5, signal } = checked(options, 'copies', 'wait', 'signal');
+    const [last] = this.#nodes.seen.of([key]);
+    if (!last) throw new TypeError(`${key} is not a local key that this client has written lately`);
+    const path = `/copies?min=${copies}&wait=${duration(wait)}`;
+    const timeoutMs = wait * 1000 + this.#nodes.timeoutMs;
+    const message = { headers: { 'kvs-seen': last.text }, timeoutMs, signal };
+    try {
+      return (await this.#nodes.endpoints[last.node].fetch('GET', path, message)).body.copies;
+    } catch (error) {
+      signal?.throwIfAborted();
+      throw error;
+    }
+  }
+
   /** @type {Api['watch']} */
   async watch(prefix, options) {
     const { changesOnly = false, signal } = checked(options, 'changesOnly', 'signal');
@@ -243,9 +259,9 @@ export class Client {
    * @param {Request} request
    */
   async #sendWrite(key, request) {
-    const { body, seen } = await send(this.#nodes, request);
-    this.#nodes.seen.remember([key], seen);
-    return body;
+    const reply = await send(this.#nodes, request);
+    this.#nodes.seen.remember([key], reply);
+    return reply.body;
   }
 
   /**

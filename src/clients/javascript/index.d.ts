@@ -347,6 +347,22 @@ export class Client {
   list(prefix: string, options?: ListOptions): Promise<Map<string, any>>;
 
   /**
+   * Waits until `options.copies` nodes (2 by default) have this client's last write of `key` on
+   * disk, or a later write of the key, and returns how many do. After a transaction, name any key
+   * that it has written to wait for all of its writes. The client asks the node that accepted the
+   * write, once. Whatever the error, the write stands and keeps replicating.
+   *
+   * @throws {TypeError} If the key is strong, or not among the last 10,000 that this client has
+   *   written.
+   * @throws {KvsError} `too_few_copies` after `options.wait` seconds (5 by default), and
+   *   `bad_request` if the cluster has fewer nodes.
+   */
+  waitForCopies(
+    key: string,
+    options?: CallOptions & { copies?: number; wait?: number },
+  ): Promise<number>;
+
+  /**
    * Runs the transaction in `lists`. The transaction never runs twice, even if the client retries
    * the request. A comparison that fails is reported in the result, not as an error.
    *

@@ -34,7 +34,7 @@ const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
  * earlier attempt has stored the write, and is `inDoubt` if one may have.
  * @param {import('./nodes.js').Nodes} nodes
  * @param {Request} request
- * @returns {Promise<{ body?: any, seen?: string, inDoubt: boolean }>}
+ * @returns {Promise<{ body?: any, seen?: string, node: number, inDoubt: boolean }>}
  */
 export async function send(nodes, request) {
   const { kind, isStrong, signal, retryForMs = nodes.retryForMs } = request;
@@ -47,11 +47,11 @@ export async function send(nodes, request) {
   let error;
   for (;;) {
     try {
-      return { ...(await attempt(nodes, node, request, uuid, inDoubt)), inDoubt };
+      return { ...(await attempt(nodes, node, request, uuid, inDoubt)), node, inDoubt };
     } catch (failure) {
       error = only(failure);
     }
-    if (error.code === 'already_stored') return { seen: error.seen, inDoubt: true };
+    if (error.code === 'already_stored') return { seen: error.seen, node, inDoubt: true };
     const isOver = performance.now() >= deadline;
     if (error.freshUuid && !inDoubt && !(isOver && isRedated)) {
       uuid = error.freshUuid;

@@ -7,7 +7,7 @@ const LIFETIME_MS = 30_000;
 const KEYS_MAX = 10_000;
 const TOKENS_MAX = 16; // a node accepts no more in one request
 
-/** @typedef {{ text: string, end: number }} SeenToken */
+/** @typedef {{ text: string, end: number, node: number }} SeenToken */
 
 /**
  * Lists the tokens that have not expired by now.
@@ -24,11 +24,11 @@ export class SeenWrites {
 
   /**
    * @param {string[]} keys
-   * @param {string} [text]
+   * @param {{ seen?: string, node: number }} reply
    */
-  remember(keys, text) {
+  remember(keys, { seen: text, node }) {
     if (!text) return;
-    const token = { text, end: performance.now() + LIFETIME_MS };
+    const token = { text, end: performance.now() + LIFETIME_MS, node };
     for (const key of keys.filter((key) => !isStrong(key))) {
       this.#tokens.delete(key);
       this.#tokens.set(key, token);

@@ -26,7 +26,7 @@ export async function runTxn(nodes, lists, signal) {
     signal,
   });
   const hasSucceeded = reply.body?.succeeded;
-  nodes.seen.remember(keysOf((hasSucceeded ? success : failure).filter(isWrite)), reply.seen);
+  nodes.seen.remember(keysOf((hasSucceeded ? success : failure).filter(isWrite)), reply);
   // As with a swap, an earlier attempt may be why the comparisons have failed.
   if (reply.inDoubt && !keys.some(isStrong) && !hasSucceeded) {
     throw new KvsError('outcome_unknown', 'an earlier attempt may have run the transaction');

@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::api::code::Code;
-use crate::api::{Envelope, History, ScanPage, Written};
+use crate::api::{Copies, Envelope, History, ScanPage, Written};
 use crate::error::{Error, Result};
 use crate::lock::Lock;
 use crate::mirror::Mirror;
@@ -21,7 +21,7 @@ use crate::mutexes::KeyMutexes;
 use crate::nodes::Nodes;
 use crate::options::Options;
 use crate::request::{Kind, Request};
-use crate::transport::{key_path, prefix_path, query_value};
+use crate::transport::{KVS_SEEN, key_path, prefix_path, query_value};
 use crate::txn::{Outcome, Txn};
 use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Version, parse_key};
 use crate::watch::{Purpose, Watch};
@@ -248,7 +248,7 @@ impl Client {
             }
             let error = match self.nodes.send::<Written<'_>>(request).await {
                 Ok(reply) => {
-                    self.nodes.seen.remember(&key, reply.seen.as_deref());
+                    self.nodes.seen.remember(&key, reply.seen.as_deref(), reply.node);
                     let data = reply.body.ok().and_then(|it| it.data);
                     return Ok(data.map(|it| Value::new(it.get().to_owned(), &ContentType::json())));
                 }
@@ -338,6 +338,25 @@ impl Client {
     /// [`Code::StrongPrefix`]. A failed comparison is not an error.
     pub async fn txn(&self, txn: &Txn) -> Result<Outcome> {
         txn.run(&self.nodes).await
+    }
+
+    /// Waits until `copies` nodes have this client's last write of `key` on disk, or a later write of
+    /// the key, and returns how many do. After a transaction, name any key that it has written to
+    /// wait for all of its writes. The client asks the node that accepted the write, once.
+    ///
+    /// # Errors
+    /// [`Code::TooFewCopies`] after `wait`, and [`Code::BadRequest`] if the cluster has fewer nodes.
+    /// [`Error::Invalid`] if the key is strong, or not among the last 10,000 that this client has
+    /// written. Whatever the error, the write stands and keeps replicating.
+    pub async fn wait_for_copies(&self, key: &str, copies: usize, wait: Duration) -> Result<usize> {
+        let (node, token) = self.nodes.seen.last(&parse_key(key)?).ok_or_else(|| {
+            Error::invalid(format!("{key} is not a local key that this client has written lately"))
+        })?;
+        let request =
+            Request::get(&format!("/copies?min={copies}&wait={}", duration::format(wait)));
+        let request =
+            request.header(KVS_SEEN, token).timeout(wait.saturating_add(self.nodes.timeout));
+        self.nodes.ask(node, &request).await.map(|Copies { copies }| copies)
     }
 
     /// Yields the current values of `prefix` and the keys under it, then `Ready`, and then
@@ -467,7 +486,7 @@ impl Client {
 
     async fn write(&self, key: &Key, request: Request) -> Result<Option<Version>> {
         let reply = self.nodes.send::<Written<'_>>(request).await?;
-        self.nodes.seen.remember(key, reply.seen.as_deref());
+        self.nodes.seen.remember(key, reply.seen.as_deref(), reply.node);
         Ok(reply.body.ok().map(|it| Version { uuid: it.uuid, timestamp: it.timestamp }))
     }
 

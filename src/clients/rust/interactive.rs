@@ -109,7 +109,7 @@ impl Client {
 
     async fn retry<B: Body>(&self, request: Request) -> Result<B, Box<Failure>> {
         let failed = match self.nodes.retry(&request).await {
-            Ok((body, _)) => return Ok(body),
+            Ok((body, ..)) => return Ok(body),
             Err(failed) => *failed,
         };
         let url = |node| self.nodes.endpoint(node).url().to_owned();

@@ -63,12 +63,16 @@ pub(crate) struct Failed {
     /// The latest error of each node. Empty if `error` is a final answer.
     pub(crate) errors: BTreeMap<usize, Error>,
     pub(crate) uuid: Option<Uuid>,
+    /// The node that has given a final answer.
+    node: usize,
 }
 
 pub(crate) struct Reply<T> {
     /// Fails with `already_stored` if only the lost response to an earlier attempt had the body.
     pub(crate) body: Result<T>,
     pub(crate) seen: Option<String>,
+    /// The node that has answered.
+    pub(crate) node: usize,
     /// Whether an earlier attempt may have taken effect.
     pub(crate) was_in_doubt: bool,
 }
@@ -93,9 +97,9 @@ impl Nodes {
         self: &Arc<Self>,
         request: Request,
     ) -> Result<Reply<T>> {
-        let Failed { error, doubt, .. } = match self.retry(&request).await {
-            Ok((Parsed(body, seen), was_in_doubt)) => {
-                return Ok(Reply { body: Ok(body), seen, was_in_doubt });
+        let Failed { error, doubt, node, .. } = match self.retry(&request).await {
+            Ok((Parsed(body, seen), node, was_in_doubt)) => {
+                return Ok(Reply { body: Ok(body), seen, node, was_in_doubt });
             }
             Err(failed) => *failed,
         };
@@ -103,17 +107,17 @@ impl Nodes {
             && error.is(Code::AlreadyStored)
         {
             let seen = rejection.seen.clone();
-            return Ok(Reply { body: Err(error), seen, was_in_doubt: true });
+            return Ok(Reply { body: Err(error), seen, node, was_in_doubt: true });
         }
         Err(if doubt.is_some() { Error::OutcomeUnknown(Box::new(error)) } else { error })
     }
 
-    /// Repeats a request until a node answers, as far as that is safe. Also returns whether an
-    /// earlier attempt may have taken effect.
+    /// Repeats a request until a node answers, as far as that is safe. Also returns that node, and
+    /// whether an earlier attempt may have taken effect.
     pub(crate) async fn retry<B: Body>(
         self: &Arc<Self>,
         request: &Request,
-    ) -> Result<(B, bool), Box<Failed>> {
+    ) -> Result<(B, usize, bool), Box<Failed>> {
         let Request { kind, is_strong, is_pinned, .. } = *request;
         let (began, is_interactive) = (Instant::now(), self.is_interactive());
         let has_own_uuid =
@@ -137,7 +141,7 @@ impl Nodes {
             let attempt = self.attempt(node, request, uuid, doubt.is_some(), needs_check).await;
             std::mem::forget(unfinished);
             let error = match attempt {
-                Ok(body) => return Ok((body, doubt.is_some())),
+                Ok(body) => return Ok((body, node, doubt.is_some())),
                 Err(error) => error,
             };
             let is_late = began.elapsed() >= request.retry_for.unwrap_or(self.retry_for);
@@ -195,7 +199,16 @@ impl Nodes {
         if is_interactive && let Some(answer) = self.most_hopeful_error(&errors) {
             error = answer.clone();
         }
-        Err(Box::new(Failed { error, doubt, errors, uuid }))
+        Err(Box::new(Failed { error, doubt, errors, uuid, node }))
+    }
+
+    /// Sends a read to one node, once.
+    pub(crate) async fn ask<T: DeserializeOwned>(
+        &self,
+        node: usize,
+        request: &Request,
+    ) -> Result<T> {
+        self.attempt(node, request, None, false, false).await.map(|Parsed(body, _)| body)
     }
 
     /// Returns the answer that gives the most reason to wait. A dead host must neither get the blame

@@ -30,6 +30,8 @@ struct Writes {
 struct Token {
     text: String,
     received: Instant,
+    /// The node that has accepted the write.
+    node: usize,
 }
 
 /// The tokens for one request.
@@ -46,9 +48,9 @@ impl Tokens {
 }
 
 impl SeenWrites {
-    pub(crate) fn remember(&self, key: &Key, token: Option<&str>) {
+    pub(crate) fn remember(&self, key: &Key, token: Option<&str>, node: usize) {
         let Some(token) = token.filter(|_| !key.is_strong()) else { return };
-        let token = Token { text: token.to_owned(), received: Instant::now() };
+        let token = Token { text: token.to_owned(), received: Instant::now(), node };
         let Writes { by_key, by_number } = &mut *self.0.lock();
         let number = by_number.last_key_value().map_or(0, |(last, _)| last + 1);
         by_number.insert(number, key.clone());
@@ -59,6 +61,11 @@ impl SeenWrites {
         {
             by_key.remove(&oldest);
         }
+    }
+
+    /// Returns the node that has accepted the last write of `key`, and its token, however old.
+    pub(crate) fn last(&self, key: &Key) -> Option<(usize, String)> {
+        self.0.lock().by_key.get(key).map(|(_, token)| (token.node, token.text.clone()))
     }
 
     pub(crate) fn of<'a>(&self, keys: impl IntoIterator<Item = &'a Key>) -> Tokens {

@@ -36,7 +36,8 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// Every response from a node carries the node's ID in this header.
 const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
-pub(crate) const KVS_SEEN: HeaderName = HeaderName::from_static("kvs-seen");
+/// The header with which a node names a write.
+pub const KVS_SEEN: HeaderName = HeaderName::from_static("kvs-seen");
 
 /// Escapes everything but the unreserved characters of RFC 3986 and the separator `/`.
 const PATH: &AsciiSet =

@@ -101,7 +101,7 @@ impl Txn {
             reply.body.map_err(|stored| Error::OutcomeUnknown(Box::new(stored)))?;
         let ran = if succeeded { &self.success } else { &self.failure };
         for write in ran.iter().filter(|it| it.is_write()) {
-            nodes.seen.remember(&parse_key(&write.key)?, reply.seen.as_deref());
+            nodes.seen.remember(&parse_key(&write.key)?, reply.seen.as_deref(), reply.node);
         }
         // As with a swap, an earlier attempt may be why the comparisons have failed.
         if reply.was_in_doubt && !is_strong && !succeeded {

@@ -20,7 +20,7 @@ use super::values::{self, BATCH_BYTES, Requester, SentValues, serve_fetch};
 use crate::lanes::Lane;
 use crate::peer::{Stream, StreamKind};
 use kvs_core::model::{Dot, Header, Key, Record, Timestamp};
-use kvs_core::proto::context::CausalContext;
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::reconcile::{Replica, SessionError};
 use kvs_core::proto::wire::bulk::Bulk;
 use kvs_core::proto::wire::{self, HeaderOnly, OfferMessage, PushAnswer};
@@ -33,6 +33,7 @@ const QUEUED_MAX: usize = 4096;
 /// A write that has yet to be offered.
 struct QueuedWrite {
     key: Key,
+    dot: Dot,
     size: u64,
     replaced: Option<Dot>,
     /// When it was queued. `None` if it is another member's write, which is only being relayed.
@@ -76,7 +77,8 @@ pub(super) fn enqueue(shared: &Shared, connection: &PeerConnection, entry: &Feed
         shared.statuses.change_lag(connection.peer().id, |lag, _| lag.on_sent(at.into_std()));
     }
     let replaced = own_since.and(entry.replaced);
-    writes.push_back(QueuedWrite { key: entry.key.clone(), size, replaced, own_since });
+    let (key, dot) = (entry.key.clone(), entry.header.dot);
+    writes.push_back(QueuedWrite { key, dot, size, replaced, own_since });
     queue.changed.notify_one();
     true
 }
@@ -96,6 +98,11 @@ pub(super) async fn run_sender(
         }
         let answer = offer_writes(&shared, &connection, lane, keys, &writes).await;
         let is_taken = matches!(answer, Ok(Some(PushAnswer::Durable)));
+        if is_taken {
+            // The peer has each of these writes, or the record that has replaced it on this node.
+            let dots = writes.iter().map(|write| Run(write.dot, write.dot)).collect();
+            shared.store.sessions().note_seen(connection.peer().id, &dots);
+        }
         let own: Vec<_> = writes.iter().filter_map(|write| write.own_since).collect();
         shared.statuses.change_lag(connection.peer().id, |lag, _| {
             for at in &own {

@@ -38,7 +38,8 @@ use tokio_util::sync::CancellationToken;
 pub use forward::serve_sites;
 pub use openapi::reference;
 use routes::{
-    admin, cas, cluster, history, kv, quorum, range, rollout, sites, superseded, tunnel, txn, watch,
+    admin, cas, cluster, copies, history, kv, quorum, range, rollout, sites, superseded, tunnel,
+    txn, watch,
 };
 pub(crate) use server::SURPLUS_MAX;
 pub use server::{Https, check_https_files};
@@ -53,6 +54,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .merge(route_subtree("/touch", post(kv::touch)))
         .merge(route_subtree("/cas", get(kv::get_envelope).post(cas::swap)))
         .route("/txn", post(txn::txn))
+        .route("/copies", get(copies::wait))
         .merge(route_subtree("/ls", get(range::list)))
         .merge(route_subtree("/scan", get(range::scan).delete(range::delete)))
         .merge(route_subtree("/history", get(history::history)))

@@ -7,7 +7,7 @@
 //!
 //! [`Ops`] has the state that all requests share, and the basic operations on keys:
 //! - Reads: `read` (one key), `history` (revisions) and `watch`.
-//! - Writes: `write`, `txn` and `delete` (prefixes).
+//! - Writes: `write`, `txn` and `delete` (prefixes). `copies` waits until other nodes have them.
 //! - `health` takes the heartbeats of a site's followers, and checks the site.
 //!
 //! Everything else has a handle of its own, which builds on an `Ops`:
@@ -19,6 +19,7 @@
 mod admin;
 mod backup;
 pub mod consul;
+mod copies;
 mod delete;
 mod health;
 mod history;

@@ -31,6 +31,7 @@ impl Ops {
         self: &Arc<Self>,
         caller: &Caller,
         mut txn: Txn,
+        earlier: Seen,
         mut options: WriteOptions,
     ) -> Result<Reserved<CommittedTxn>, Error> {
         self.check_txn(caller, &txn)?;
@@ -47,7 +48,7 @@ impl Ops {
             // While it waits, the memory for its reads has to be set aside too.
             options.body.size += WAITING_CONTENT_BYTES;
         }
-        self.commit(caller, AnsweredTxn(txn), options).await?
+        self.commit(caller, AnsweredTxn(txn, earlier), options).await?
     }
 
     /// Checks the rights and limits of a transaction.

@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use crate::engine::{Engine, StorageError};
 use crate::format::meta;
@@ -33,6 +34,8 @@ impl UnionLimits {
 pub(crate) struct SyncState {
     /// Which of this node's writes each peer is known to have seen.
     pub seen_by_peer: Mutex<BTreeMap<NodeId, CausalContext>>,
+    /// Notified whenever a peer confirms writes.
+    pub confirmed: Notify,
     pub is_bootstrapped: AtomicBool,
     pub must_sync: AtomicBool,
     /// The limits of the sessions that are open.
@@ -44,6 +47,7 @@ impl SyncState {
         let has_served = meta::get::<()>(engine, meta::BOOTSTRAPPED)?.is_some();
         Ok(Self {
             seen_by_peer: Mutex::default(),
+            confirmed: Notify::new(),
             is_bootstrapped: has_served.into(),
             must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
             open: Mutex::default(),

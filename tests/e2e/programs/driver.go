@@ -165,6 +165,8 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 			s.mirror, _ = db.Mirror(ctx, r.Key, nil)
 		}
 		return texts(s.mirror.All())
+	case "copies":
+		return db.WaitForCopies(ctx, r.Key, int(r.By), r.TTL.span())
 	case "connected":
 		return db.IsConnected(ctx)
 	case "mirror_connected":

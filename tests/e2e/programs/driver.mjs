@@ -54,6 +54,7 @@ function run(session, request) {
       session.watch = await db.watch(key, { changesOnly: request.changes_only });
     },
     mirror: async () => Object.fromEntries((session.mirror ??= await db.mirror(key)).all()),
+    copies: () => db.waitForCopies(key, { copies: by, wait: ttl }),
     connected: () => db.isConnected(),
     mirror_connected: () => session.mirror.isConnected(),
   }[call]();

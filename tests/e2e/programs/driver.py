@@ -27,6 +27,7 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
     increment  key, by, ttl          the sum
     patch      key, patch, ttl       the new JSON value
     entries    key, limit, quorum    [[KEY, TEXT, VERSION], ...]
+    copies     key, by, ttl          how many nodes have it, after waiting up to `ttl` for `by`
     touch      key, ttl              whether the key exists
     history    key                   [[TEXT, VERSION, is it a delete?], ...]
     txn        txn (a /txn body)     whether it succeeded
@@ -134,6 +135,7 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
         "lock": lambda: hold_lock(db, key, ttl, **more),
         "watch": lambda: watch(db, key, **more),
         "mirror": lambda: mirrors[db].all(),
+        "copies": lambda: db.wait_for_copies(key, more["by"], ttl),
         "connected": lambda: db.is_connected(),
         "mirror_connected": lambda: asyncio.to_thread(mirrors[db].is_connected),
     }

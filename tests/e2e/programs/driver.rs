@@ -145,6 +145,10 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
             all.map(|it| json!([it.value.as_ref().map(Value::text), it.version, it.deleted]))
                 .collect()
         }
+        "copies" => {
+            let copies = request.by.try_into().unwrap_or_default();
+            db.wait_for_copies(key, copies, ttl.unwrap_or_default()).await?.into()
+        }
         "connected" => db.is_connected().await?.into(),
         "lock" => hold(db, request, ttl.unwrap_or_default()).await?,
         "mirror" | "mirror_connected" => {

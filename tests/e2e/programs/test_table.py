@@ -627,6 +627,22 @@ def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
     eventually("it has the value", lambda: scene.result("mirror") == {scene.key: "new"})
 
 
+def waits_for_copies_on_the_node_that_took_the_write(scene, write):
+    first, second = scene.connect(scene.n1, scene.n2)
+    scene.set("old", scene.n1)
+    is_lost = write == "put"
+    if is_lost:
+        first.inject(lambda request: None)
+    assert "result" in scene.perform(write)
+    writer = second if is_lost else first
+    # A call for another key moves the client on to the other node.
+    writer.inject(lambda request: None)
+    scene.result("put", key=f"{scene.name}/other", value="x")
+    assert scene.result("copies", by=2, ttl=PATIENCE) == 2
+    assert scene.call("copies", by=3, ttl=1) == {"error": "bad_request"}
+    assert sum(it.path.startswith("/copies") for it in writer.requests) == 2
+
+
 def a_frozen_node_does_not_use_up_a_wait_for_a_lock(scene):
     frozen, _ = scene.connect(scene.n1, scene.n2)
     frozen.lasting_fault = hang
@@ -712,6 +728,8 @@ def table(language):
     yield (a_frozen_node_does_not_use_up_a_wait_for_a_lock,)
     yield a_caller_that_gives_up_leaves_no_lock, "wait"
     yield a_caller_that_gives_up_leaves_no_lock, "deadline"
+    for write in ["put", "txn"]:
+        yield waits_for_copies_on_the_node_that_took_the_write, write
     yield (keeps_and_sends_only_the_latest_tokens,)
     yield waits_for_a_lost_write_only_for_a_while, "stored"
     yield waits_for_a_lost_write_only_for_a_while, "already stored"

@@ -24,3 +24,4 @@ mod syncing;
 mod thief;
 mod unreached;
 mod upgrade;
+mod wait_for_copies;

@@ -191,6 +191,7 @@ pub const NODE_FORMS: &[(Who, &str, &str)] = &[
     (Who::Known, "GET /cluster/mode", ""),
     (Who::Known, "GET /quorum", ""),
     (Who::Known, "GET /rollouts", ""),
+    (Who::Known, "GET /copies?min=1 | kvs-seen: AA", ""),
     (Who::Metrics, "GET /metrics", ""),
     (Who::Locker, "PUT /v1/session/create", "{}"),
     (Who::Locker, "PUT /v1/session/renew/$SESSION", ""),

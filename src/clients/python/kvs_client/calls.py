@@ -171,6 +171,24 @@ class Calls:
         """
         return await run_txn(self._nodes, compare, success, failure)
 
+    async def wait_for_copies(self, key: str, copies: int = 2, wait: float = 5) -> int:
+        """Waits until `copies` nodes have this client's last write of `key` on disk, or a later write
+        of the key, and returns how many do. After a transaction, name any key that it has written to
+        wait for all of its writes. The client asks the node that accepted the write, once.
+
+        Fails with `too_few_copies` after `wait` seconds, and with `bad_request` if the cluster has
+        fewer nodes. Raises a ValueError if the key is strong, or not among the last 10,000 that this
+        client has written. Whatever the error, the write stands and keeps replicating.
+        """
+        last = self._nodes.seen.last(key)
+        if not last:
+            raise ValueError(f"{key} is not a local key that this client has written lately")
+        token, node = last
+        path = f"/copies?min={copies}&wait={round(wait * 1000)}ms"
+        endpoint, timeout = self._nodes.endpoint(node), wait + self._nodes.timeout
+        body, _ = await endpoint.fetch("GET", path, timeout, {"Kvs-Seen": token})
+        return int(body["copies"])
+
     async def is_connected(self) -> bool:
         """Whether the node that serves this client's local keys is connected to another member (or
         to a hub, if the node is a site). This is false if no node answers.
@@ -200,7 +218,7 @@ class Calls:
 
     async def _send_write(self, key: str, request: Request) -> Reply:
         reply = await send(self._nodes, request)
-        self._nodes.seen.remember([key], reply.seen)
+        self._nodes.seen.remember([key], reply.seen, reply.node)
         return reply
 
     async def _swap(

@@ -83,6 +83,7 @@ class Client:
     history = _blocking(Calls.history)
     list = _blocking(Calls.list)
     txn = _blocking(Calls.txn)
+    wait_for_copies = _blocking(Calls.wait_for_copies)
     is_connected = _blocking(Calls.is_connected)
 
     def update(

@@ -46,6 +46,7 @@ class Request:
 class Reply(NamedTuple):
     body: Object  # empty if an earlier attempt has stored the write
     seen: str | None
+    node: int  # the node that has answered
     in_doubt: bool  # whether an earlier attempt may have taken effect
 
 
@@ -66,7 +67,7 @@ async def send(nodes: Nodes, request: Request) -> Reply:
             nodes.suspect(node, is_strong)
             raise
         if error.code == "already_stored":
-            return Reply({}, error._seen, True)
+            return Reply({}, error._seen, node, True)
         is_over = time.monotonic() >= deadline
         if error._fresh_uuid and not in_doubt and not (is_over and is_redated):
             uuid, is_redated = error._fresh_uuid, True
@@ -115,7 +116,7 @@ async def _attempt(nodes: Nodes, node: int, request: Request, uuid: str, in_doub
     body, seen = await nodes.endpoint(node).fetch(
         request.method, request.path, timeout + upload_time, headers, data, request.parse_float
     )
-    return Reply(body, seen, in_doubt)
+    return Reply(body, seen, node, in_doubt)
 
 
 def uuid7() -> str:

@@ -27,22 +27,27 @@ class SeenWrites:
     """Keeps the token of the last write of each local key, for the latest keys."""
 
     def __init__(self) -> None:
-        self._writes: OrderedDict[str, tuple[float, str]] = OrderedDict()
+        self._writes: OrderedDict[str, tuple[float, str, int]] = OrderedDict()
 
-    def remember(self, keys: Iterable[str], token: str | None) -> None:
+    def remember(self, keys: Iterable[str], token: str | None, node: int) -> None:
         with GUARD:
             for key in keys:
                 if token and not is_strong(key):
-                    self._writes[key] = time.monotonic() + LIFETIME, token
+                    self._writes[key] = time.monotonic() + LIFETIME, token, node
                     self._writes.move_to_end(key)
             while len(self._writes) > KEYS_MAX:
                 self._writes.popitem(last=False)
+
+    def last(self, key: str) -> tuple[str, int] | None:
+        """Returns the token of the last write of `key`, however old, and the node that gave it."""
+        with GUARD:
+            return self._writes[key][1:] if key in self._writes else None
 
     def of(self, keys: Iterable[str]) -> Tokens:
         """Returns the latest tokens of `keys` that fit into a request."""
         with GUARD:
             writes = sorted(self._writes[key] for key in keys if key in self._writes)
-        distinct = {token: end for end, token in writes}
+        distinct = {token: end for end, token, _ in writes}
         return dict([*distinct.items()][-TOKENS_MAX:])
 
     def under(self, prefix: str) -> Tokens:

@@ -22,7 +22,7 @@ async def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) 
     reply = await send(nodes, request)
     has_succeeded = reply.body.get("succeeded")
     ran = success if has_succeeded else failure
-    nodes.seen.remember(_keys(one for one in ran if "get" not in one), reply.seen)
+    nodes.seen.remember(_keys(one for one in ran if "get" not in one), reply.seen, reply.node)
     # As with a swap, an earlier attempt may be why the comparisons have failed.
     if reply.in_doubt and not request.is_strong and not has_succeeded:
         raise Error("outcome_unknown", "an earlier attempt of the transaction may have succeeded")

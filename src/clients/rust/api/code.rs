@@ -149,6 +149,9 @@ codes! {
          older than what they remember.";
     NotSeenYet = "not_seen_yet", 504, None, "Not seen yet",
         "The writes in `Kvs-Seen` did not reach this node within `wait`.";
+    TooFewCopies = "too_few_copies", 504, None, "Too few copies",
+        "Fewer than `min` nodes confirmed the writes within `wait`, and `copies` says how many did. \
+         The writes stand, and keep replicating.";
     Internal = "internal", 500, None, "Internal error",
         "An internal error occurred. Search the node's log for the `X-Request-Id`.";
 }

@@ -210,6 +210,18 @@ pub struct Problem<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Uuid")]
     pub fresh_uuid: Option<Uuid>,
+    /// With `too_few_copies`, how many nodes are known to have the writes so far.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "usize")]
+    pub copies: Option<usize>,
+}
+
+/// The body of `/copies`.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Copies {
+    /// How many nodes, including this one, are known to have all the writes on disk, or later writes
+    /// of the same keys.
+    pub copies: usize,
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]

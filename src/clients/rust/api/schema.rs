@@ -20,6 +20,7 @@ schemas! {
     marker Base64Schema = { "type": "string", "contentEncoding": "base64" };
     marker FingerprintSchema = { "type": "string", "pattern": "^[0-9a-f]{64}$" };
     marker LimitSchema = { "type": "integer", "minimum": 1, "maximum": 1000 };
+    marker CopiesSchema = { "type": "integer", "minimum": 1 };
     marker ConsistencySchema = { "type": "string", "enum": ["local", "quorum"] };
     marker WaitSchema = { "type": "string", "pattern": "^[1-9][0-9]*(ms|s|m)?$" };
     marker PositionSchema = { "type": "string", "pattern": "^[0-9a-f]{16}-[0-9]+$" };

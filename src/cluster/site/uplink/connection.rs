@@ -21,7 +21,7 @@ use crate::site::queue::KeyQueue;
 use crate::site::{HANDOVER_WAIT, LinkError, clock_skew_reason, receive, send, shutdown_reason};
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Share, SiteScope, Timestamp};
-use kvs_core::proto::context::CausalContext;
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::site::{CloseReason, Difference, HubResponse, Progress, SiteRequest, Welcome};
 use kvs_store::ClockReading;
 
@@ -73,6 +73,8 @@ pub(super) struct Work {
     pub pushed: CausalContext,
     /// The site's dots that the hub is known to have seen. It may never have had their records.
     pub seen: CausalContext,
+    /// The writes that the session confirms if it is complete: those from before it began.
+    pub to_confirm: Option<Run>,
     /// Each waits for a session that has yet to begin.
     pub sync_waiters: Vec<oneshot::Sender<SyncResult>>,
     /// Whether a push has begun a download. The hub learns of its end only from a session.
@@ -147,6 +149,8 @@ impl Connection {
         state.connection = Some(self.clone());
         // A wider scope may have keys that those writes changed.
         state.synced_dots = CausalContext::default();
+        // The last hub may have lost its disk. The first session confirms the writes again.
+        state.confirmed = CausalContext::default();
         let uplink = &mut state.uplink;
         uplink.hub = Some(name);
         uplink.hub_id = Some(*id);

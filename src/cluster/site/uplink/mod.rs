@@ -4,9 +4,10 @@
 //! the hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its
 //! own, and they share the link equally, so a new write never waits for a backlog. The `pacer`
 //! decides whether the hub is alive, and when a sync session is due. Each session begins with the
-//! `outbox`.
+//! `outbox`. `copies` remembers which writes the hub has stored.
 
 mod connection;
+mod copies;
 mod outbox;
 mod pacer;
 mod push;
@@ -21,7 +22,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{try_join_all, try_join5};
 use parking_lot::{Mutex, MutexGuard};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -108,6 +109,8 @@ struct Shared {
     /// `None` until the node has looked.
     faults: watch::Sender<Option<Vec<SiteFault>>>,
     state: Mutex<State>,
+    /// Notified whenever the hub confirms writes.
+    confirmations: Notify,
 }
 
 #[derive(Default)]
@@ -122,6 +125,10 @@ struct State {
     /// Other nodes' writes that clients are waiting for, and those that the site is known to show.
     awaited: Vec<Run>,
     synced_dots: CausalContext,
+    /// The site's own writes that the current or last hub has stored.
+    confirmed: CausalContext,
+    /// Includes every write that an operator has told this process to give up. No hub will get it.
+    abandoned: CausalContext,
 }
 
 /// A stream for a request that the hub runs.
@@ -148,7 +155,9 @@ impl Site {
         let process = node.clock.actor(node.clock.instant());
         node.metrics.syncing.set(i64::from(*node.syncing.borrow()));
         let faults = watch::Sender::default();
-        let site = Self(Arc::new(Shared { node, join_hash, process, faults, state: state.into() }));
+        let (state, confirmations) = (state.into(), Notify::new());
+        let site =
+            Self(Arc::new(Shared { node, join_hash, process, faults, state, confirmations }));
         (site.clone(), SiteRunner(site))
     }
 

@@ -97,7 +97,13 @@ impl Session<'_> {
                     (share.owns(it.dot.actor) && !seen.contains(it.dot)).then_some((key, it.dot))
                 })
             });
-            if !connection.site.store().site().abandon_writes(found.await?).await? {
+            let found = found.await?;
+            if !found.is_empty() {
+                // They may have replaced any of the earlier writes.
+                let earlier = connection.site.store().sessions().writes_so_far();
+                connection.site.state().abandoned.extend(earlier);
+            }
+            if !connection.site.store().site().abandon_writes(found).await? {
                 connection.update_work(|work| work.pacer.on_error(SyncError::DiskFull));
             }
         }

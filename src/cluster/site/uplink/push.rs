@@ -186,6 +186,8 @@ async fn next_offer(
             }
             // The value was replaced, and its chunks would now mix with those of the other lane.
             add_to_backlog(connection, &key);
+            // The session may no longer be waiting for the backlog.
+            connection.work().to_confirm = None;
         }
         connection.update_work(|work| backlog.queue(work).finish(&key));
     }
@@ -255,6 +257,7 @@ impl<'a> Pusher<'a> {
                 held.insert(header.dot);
             }
         }
+        connection.site.confirm(&held);
         connection.site.store().site().mark_sent(held).await?;
         connection.count_records("sent", sent.count());
         connection.update_work(|work| {

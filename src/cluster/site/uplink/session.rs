@@ -69,6 +69,7 @@ impl Session<'_> {
         let sync_waiters = connection.update_work(|work| {
             work.pacer.session_began();
             work.pushed = CausalContext::default();
+            work.to_confirm = store.sessions().writes_so_far();
             work.traffic = Traffic::default();
             std::mem::take(&mut work.sync_waiters)
         });
@@ -85,6 +86,12 @@ impl Session<'_> {
         }
         if !gaps.is_empty() {
             self.claim(gaps).await?;
+        }
+        // A client that waits for a copy must not wait for the downloads too.
+        let has_failed = connection.work().pacer.outcome().sync_error.is_some();
+        let to_confirm = connection.work().to_confirm.filter(|_| !has_failed);
+        if let Some(writes) = to_confirm {
+            site.confirm(&writes.into());
         }
         for lane in Lane::ALL {
             self.flush_queue(|work| &work.downloads.lacking[lane]).await?;

@@ -29,14 +29,19 @@ impl FromRequestParts<Arc<Ops>> for Caller {
 /// Identifies the caller, and waits for the writes in its `Kvs-Seen`.
 pub(super) async fn authenticate(ops: &Ops, parts: &Parts) -> Result<Caller, Error> {
     let caller = authenticate_with(ops, parts, bearer_token)?;
-    if parts.headers.contains_key(KVS_SEEN) {
-        let lines = parts.headers.get_all(KVS_SEEN).iter();
-        let tokens = lines.flat_map(|line| line.to_str().unwrap_or("?").split(','));
-        let seen = Seen::parse(tokens.map(str::trim).filter(|token| !token.is_empty()))?;
+    if let Some(seen) = seen_writes(&parts.headers)? {
         // Boxed to keep the future of an ordinary request small.
         Box::pin(ops.await_seen(&caller, &seen, parts.uri.query().and_then(find_wait))).await?;
     }
     Ok(caller)
+}
+
+/// Parses `Kvs-Seen`. Returns `None` if the request has no token there.
+pub(in crate::http) fn seen_writes(headers: &HeaderMap) -> Result<Option<Seen>, Error> {
+    let lines = headers.get_all(KVS_SEEN).iter();
+    let tokens = lines.flat_map(|line| line.to_str().unwrap_or("?").split(','));
+    let mut tokens = tokens.map(str::trim).filter(|token| !token.is_empty()).peekable();
+    tokens.peek().is_some().then(|| Seen::parse(tokens)).transpose()
 }
 
 /// Identifies the caller. `find_token` knows where the API in question has its token.

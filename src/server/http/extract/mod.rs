@@ -19,6 +19,7 @@ mod writes;
 pub(super) use body::RequestBody;
 pub(super) use caller::{
     Anyone, CallerSlot, Forwarder, OnSocket, RouteName, authenticate_with, author, bearer_token,
+    seen_writes,
 };
 pub(super) use headers::{
     ReadHeaders, WriteHeaders, check_supported, only_value, prefers_ndjson, range_conditions,

@@ -7,7 +7,7 @@ use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
 use crate::http::respond::{
     EVENT_STREAM, JSON, JSON_PATCH, MERGE_PATCH, NDJSON, OPEN_METRICS, PROMETHEUS,
 };
-use crate::http::routes::{history, kv, range, rollout, superseded, txn, watch};
+use crate::http::routes::{copies, history, kv, range, rollout, superseded, txn, watch};
 use kvs_client::api::code::Code;
 use kvs_client::api::request::{
     BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
@@ -16,7 +16,7 @@ use kvs_client::api::rollout::{Rollout, Rollouts};
 use kvs_client::api::schema::{AnySchema, schema_of};
 use kvs_client::api::sites::{SiteBody, SiteStatus, Sites};
 use kvs_client::api::{
-    BackupBody, Backups, Children, Cluster, Envelope, Erased, Health, History, Left, Mode,
+    BackupBody, Backups, Children, Cluster, Copies, Envelope, Erased, Health, History, Left, Mode,
     QuorumStatus, Revocation, RevocationsBody, Scanned, Sessions, SupersededBody, TxnOutcome,
     Written,
 };
@@ -26,6 +26,7 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/touch/{key}", &[("POST", &TOUCH)]),
     route("/cas/{key}", &[("GET", &READ_VERSION), ("POST", &SWAP)]),
     route("/txn", &[("POST", &TXN)]),
+    route("/copies", &[("GET", &COPIES)]),
     route("/ls/{prefix}", &[("GET", &LIST)]),
     route("/scan/{prefix}", &[("GET", &SCAN), ("DELETE", &DELETE_RANGE)]),
     route("/history/{key}", &[("GET", &HISTORY)]),
@@ -351,6 +352,23 @@ const UNCHANGED: Success =
 
 const PAGE_ERRORS: &[Code] =
     &[Code::BadCursor, Code::BadDuration, Code::PreconditionFailed, Code::TooManyOperations];
+
+static COPIES: ApiEndpoint = ApiEndpoint {
+    summary: "Waits until several nodes have earlier writes of local keys on disk. Ask the node that \
+              accepted the writes.",
+    query: Some(schema_of::<copies::CopiesQuery>),
+    headers: &[&field(
+        "Kvs-Seen",
+        "Required. Up to 16 tokens from earlier writes. The token `AA` stands for no write, and only \
+         checks `min`.",
+    )],
+    replies: &[Success::json::<Copies>("At least `min` nodes have the writes.")],
+    errors: &[&[Code::BadDuration, Code::Syncing, Code::TooFewCopies]],
+    example_path: Some("/copies?min=1&wait=5s"),
+    example_headers: &[("Kvs-Seen", "AA")],
+    example: r#"{"copies":1}"#,
+    ..endpoint("copies", Right::Token)
+};
 
 static LIST: ApiEndpoint = ApiEndpoint {
     summary: "Lists the keys and directories directly under a prefix.",

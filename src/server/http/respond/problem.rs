@@ -61,6 +61,7 @@ impl ProblemResponse {
             operation: self.error.operation,
             failed: None,
             fresh_uuid: None,
+            copies: None,
         };
         match &self.error.extra {
             Extra::Condition(failed) => {
@@ -74,6 +75,7 @@ impl ProblemResponse {
                 problem.failed = failed.test;
             }
             Extra::PatchOperation(index) => problem.failed = Some(*index),
+            Extra::Copies(copies) => problem.copies = Some(*copies),
             Extra::FreshUuid(uuid) => problem.fresh_uuid = Some(*uuid),
             _ => {}
         }

@@ -4,6 +4,7 @@
 pub(super) mod admin;
 pub(super) mod cas;
 pub(super) mod cluster;
+pub(super) mod copies;
 pub(super) mod history;
 pub(super) mod kv;
 pub(super) mod quorum;

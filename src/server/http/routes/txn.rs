@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use axum::extract::{Extension, State};
+use axum::http::HeaderMap;
 use axum::response::Response;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
 use crate::envelope::{self, ContentForm};
-use crate::http::extract::{Exact, Params, RequestBody, WaitParam, WriteHeaders};
+use crate::http::extract::{Exact, Params, RequestBody, WaitParam, WriteHeaders, seen_writes};
 use crate::http::relay::Relay;
 use crate::http::respond::{self, JSON};
 use crate::ops::{Caller, Error, Intent, Ops, WriteOptions};
@@ -28,6 +29,7 @@ pub(in crate::http) async fn txn(
     caller: Caller,
     Params(query): Params<TxnQuery>,
     headers: WriteHeaders,
+    all_headers: HeaderMap,
     relay: Option<Extension<Relay>>,
     body: RequestBody,
 ) -> Result<Response, Error> {
@@ -47,7 +49,8 @@ pub(in crate::http) async fn txn(
     txn.uuid = headers.uuid_or(txn.uuid)?;
     let options =
         WriteOptions { wait: query.wait.0, queue: false, is_retry: headers.is_retry, body: permit };
-    let outcome = ops.txn(&caller, txn, options).await?;
+    let earlier = seen_writes(&all_headers)?.unwrap_or_default();
+    let outcome = ops.txn(&caller, txn, earlier, options).await?;
     let seen = outcome.value.seen.clone();
     let form = query.exact.form();
     let text = outcome.render(move |outcome, to| {

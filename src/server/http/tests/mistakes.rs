@@ -98,7 +98,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "no_such_route",
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
-         `/txn`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
+         `/txn`, `/copies`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
          `/watch/{prefix}`, `/rollout/{prefix}`, `/rollouts`, `/cluster`, `/cluster/sync`, \
          `/cluster/mode`, `/cluster/leave`, \
          `/quorum`, `/sites`, `/sites/{name}`, `/admin/backup`, `/access/revocations`, `/tunnel`, \

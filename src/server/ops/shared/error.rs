@@ -44,6 +44,8 @@ pub(crate) enum Extra {
     FreshUuid(Uuid),
     /// Names a write that was made earlier.
     Seen(Seen),
+    /// How many nodes have the writes so far.
+    Copies(usize),
     InvalidToken,
     OutOfMemory,
     MissingScope(String),

@@ -15,17 +15,16 @@ use super::error::Error;
 use super::waiting::check_wait;
 use crate::ops::Ops;
 use kvs_client::api::code::Code;
-use kvs_core::model::{Dot, Key};
+use kvs_core::model::Dot;
 use kvs_core::proto::context::Run;
 use kvs_core::proto::wire;
-use kvs_store::StorageError;
 
 /// The most tokens in one request.
 const TOKENS_MAX: usize = 16;
 /// The most actors in one token.
 const RUNS_MAX: usize = 16;
 const TOKEN_BYTES_MAX: usize = 1024;
-const DEFAULT_WAIT: Duration = Duration::from_secs(5);
+pub(in crate::ops) const DEFAULT_WAIT: Duration = Duration::from_secs(5);
 /// The context changes with every commit, which would wake every waiter. So they poll it, and each
 /// pause is half as long again as the one before.
 const POLL_MIN: Duration = Duration::from_millis(1);
@@ -40,15 +39,10 @@ impl Seen {
         Self(vec![Run(dot, dot)])
     }
 
-    /// Names the current records of `keys`. A retry can rebuild this, even after a restart. May
-    /// block.
-    pub(in crate::ops) fn of_records(
-        store: &StoreReader,
-        keys: &[Key],
-    ) -> Result<Self, StorageError> {
+    /// Names these writes, and those of the same actors between them.
+    pub(in crate::ops) fn of_all(dots: Vec<Dot>) -> Self {
         let mut runs: Vec<Run> = Vec::new();
-        for key in keys {
-            let Some(dot) = store.dot_of(key)? else { continue };
+        for dot in dots {
             match runs.iter_mut().find(|Run(first, _)| first.actor == dot.actor) {
                 Some(Run(first, last)) => {
                     *first = dot.min(*first);
@@ -58,12 +52,21 @@ impl Seen {
             }
         }
         runs.truncate(RUNS_MAX);
-        Ok(Self(runs))
+        Self(runs)
     }
 
     /// Names every write that this process has made.
     pub(in crate::ops) fn all_own_writes(store: &StoreReader) -> Self {
         Self(store.writes_so_far().into_iter().collect())
+    }
+
+    /// Whether this token names the write.
+    pub(in crate::ops) fn contains(&self, dot: Dot) -> bool {
+        self.0.iter().any(|Run(first, last)| (*first..=*last).contains(&dot))
+    }
+
+    pub(in crate::ops) fn runs(&self) -> &[Run] {
+        &self.0
     }
 
     /// Parses a list of tokens into one.
@@ -95,6 +98,15 @@ impl fmt::Display for Seen {
 }
 
 impl Ops {
+    /// Whether this node has the writes, or what has replaced them.
+    pub(in crate::ops) fn has_seen(&self, seen: &Seen) -> bool {
+        if let Some(site) = &self.node.site {
+            return site.has_seen(&seen.0);
+        }
+        let context = self.store().context();
+        seen.0.iter().all(|run| context.covers(*run))
+    }
+
     /// Waits until this node has seen the writes.
     ///
     /// # Errors
@@ -106,14 +118,7 @@ impl Ops {
         wait: Option<Duration>,
     ) -> Result<(), Error> {
         let until = self.clock().instant() + check_wait(wait)?.unwrap_or(DEFAULT_WAIT);
-        let has_seen = || {
-            if let Some(site) = &self.node.site {
-                return site.has_seen(&seen.0);
-            }
-            let context = self.store().context();
-            seen.0.iter().all(|run| context.covers(*run))
-        };
-        if has_seen() {
+        if self.has_seen(seen) {
             return Ok(());
         }
         let _place = self.reserve_wait(caller, 0)?;
@@ -122,7 +127,7 @@ impl Ops {
                 return site.await_seen(&seen.0).await;
             }
             let mut pause = POLL_MIN;
-            while !has_seen() {
+            while !self.has_seen(seen) {
                 tokio::time::sleep(pause).await;
                 pause = POLL_MAX.min(pause + pause / 2);
             }

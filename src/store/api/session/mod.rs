@@ -15,6 +15,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use tokio::sync::futures::Notified;
+
 use super::Store;
 use super::write::prefetch::Prefetch;
 use crate::format::meta;
@@ -170,6 +172,13 @@ impl SyncSessions<'_> {
         if let Some(known) = self.store.shared.sync.seen_by_peer.lock().get_mut(&peer) {
             known.unite(seen);
         }
+        self.store.shared.sync.confirmed.notify_waiters();
+    }
+
+    /// Whether `peer` is known to have stored all these writes of this node, or their successors.
+    pub fn is_confirmed_by(self, peer: NodeId, writes: &[Run]) -> bool {
+        let seen_by_peer = self.store.shared.sync.seen_by_peer.lock();
+        writes.iter().all(|run| seen_by_peer.get(&peer).is_some_and(|seen| seen.covers(*run)))
     }
 
     /// Counts the local writes that `peer` has not seen. Returns `None` before the first session
@@ -368,6 +377,11 @@ impl Store {
     /// The handle for replication.
     pub fn sessions(&self) -> SyncSessions<'_> {
         SyncSessions { store: self }
+    }
+
+    /// Completes when a peer confirms writes after this call.
+    pub fn next_confirmation(&self) -> Notified<'_> {
+        self.shared.sync.confirmed.notified()
     }
 
     /// Runs [`merge`] in the writer.

@@ -172,6 +172,11 @@ impl Caller {
         }
     }
 
+    /// Like [`Self::check_token`], but also admits a client that needs no token to write.
+    pub(in crate::ops) fn check_could_write(&self) -> Result<(), Error> {
+        if self.anyone_may_write { Ok(()) } else { self.check_token() }
+    }
+
     pub(in crate::ops) fn check_metrics(&self) -> Result<(), Error> {
         self.require(self.may_read_metrics(), || "metrics".to_owned())
     }

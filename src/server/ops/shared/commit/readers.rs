@@ -8,6 +8,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::futures::Notified;
 use uuid::Uuid;
 
 use crate::ops::Admin;
@@ -198,6 +199,14 @@ impl StoreReader {
 
     pub(in crate::ops) fn unseen(&self, peer: NodeId) -> Option<u64> {
         self.0.sessions().unseen(peer)
+    }
+
+    pub(in crate::ops) fn is_confirmed_by(&self, peer: NodeId, writes: &[Run]) -> bool {
+        self.0.sessions().is_confirmed_by(peer, writes)
+    }
+
+    pub(in crate::ops) fn next_confirmation(&self) -> Notified<'_> {
+        self.0.next_confirmation()
     }
 
     pub(in crate::ops) fn unreplicated(

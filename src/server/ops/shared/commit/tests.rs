@@ -35,7 +35,10 @@ async fn passing(caller: &Caller) -> Vec<&'static str> {
         ("swap", passes(ops, caller, local(swap("app/a"))).await),
         ("strong swap", passes(ops, caller, StrongWrite(swap("strong/app/a"))).await),
         ("txn swap", passes(ops, caller, txn_swap.clone()).await),
-        ("answered txn swap", passes(ops, caller, AnsweredTxn(txn_swap)).await),
+        (
+            "answered txn swap",
+            passes(ops, caller, AnsweredTxn(txn_swap, crate::ops::Seen::default())).await,
+        ),
         ("put", passes(ops, caller, local(put("app/a", b"new"))).await),
         ("strong put", passes(ops, caller, StrongWrite(put("strong/app/a", b"new"))).await),
         ("txn", passes(ops, caller, txn_blind).await),

@@ -11,8 +11,10 @@ use crate::ops::txn::{CommittedTxn, returns_values};
 use crate::ops::{Caller, Error, Ops, Seen};
 use kvs_client::api::code::Code;
 use kvs_cluster::quorum::QuorumError;
-use kvs_core::model::Key;
-use kvs_store::{Change, Operation, OperationResult, Store, Txn, TxnDone, Wait, WriteError};
+use kvs_core::model::{Dot, Key};
+use kvs_store::{
+    Change, Operation, OperationResult, StorageError, Store, Txn, TxnDone, Wait, WriteError,
+};
 
 /// The read limit with `wait`. It is low because the memory stays reserved while waiting.
 pub(in crate::ops) const WAITING_CONTENT_BYTES: usize = 64 << 10;
@@ -38,8 +40,9 @@ impl Commit<Result<TxnDone, QuorumError>> for Txn {
     }
 }
 
-/// A transaction whose results go into a response. Its `content_bytes_max` is ignored.
-pub(in crate::ops) struct AnsweredTxn(pub(in crate::ops) Txn);
+/// A transaction whose results go into a response. Its `content_bytes_max` is ignored. The
+/// token names the client's earlier writes.
+pub(in crate::ops) struct AnsweredTxn(pub(in crate::ops) Txn, pub(in crate::ops) Seen);
 
 type Answer = Result<Reserved<CommittedTxn>, Error>;
 
@@ -54,7 +57,7 @@ impl Commit<Answer> for AnsweredTxn {
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = Answer> + use<> {
         let runner = Runner::new(&on);
-        let (txn, wait) = (self.0, on.wait);
+        let (Self(txn, earlier), wait) = (self, on.wait);
         async move {
             let (done, permit) = match wait {
                 Some(wait) => (runner.run_waiting(&txn, wait).await?, None),
@@ -64,7 +67,7 @@ impl Commit<Answer> for AnsweredTxn {
                 // There is no outcome to report, only what it has read.
                 runner.ops.recheck(&runner.caller)?;
             }
-            Ok(outcome(runner.ops.store(), &txn, done, permit).await)
+            Ok(outcome(runner.ops.store(), &txn, done, earlier, permit).await)
         }
     }
 
@@ -144,6 +147,7 @@ async fn outcome(
     store: &StoreReader,
     txn: &Txn,
     done: TxnDone,
+    earlier: Seen,
     permit: Option<ResponsePermit>,
 ) -> Reserved<CommittedTxn> {
     let operations = executed_branch(txn, &done);
@@ -157,12 +161,32 @@ async fn outcome(
         };
         results.push((operation.key().clone(), result));
     }
-    let writes = operations.iter().filter(|operation| matches!(operation, Operation::Write(..)));
+    let writes: Vec<_> = (operations.iter().zip(&results))
+        .filter(|(operation, _)| matches!(operation, Operation::Write(..)))
+        .map(|(_, (key, result))| (key.clone(), matches!(result, OperationResult::Deleted(false))))
+        .collect();
     // The transaction is durable, so it must not fail now.
-    let keys: Vec<_> = writes.map(Operation::key).cloned().collect();
-    let seen = store.read(move |store| Seen::of_records(store, &keys)).await;
+    let seen = store.read(move |store| token_of(store, &writes, &earlier)).await;
     let seen = seen.unwrap_or_else(|_| Seen::all_own_writes(store));
     Reserved::new(CommittedTxn { failed: done.failed, results, seen }, text_bytes, permit)
+}
+
+/// Names the current records of the written keys, so a retry can rebuild it even after a restart. Each
+/// key comes with whether its write was a delete that found nothing. May block.
+fn token_of(
+    store: &StoreReader,
+    writes: &[(Key, bool)],
+    earlier: &Seen,
+) -> Result<Seen, StorageError> {
+    // Such a delete has written nothing, and this node cannot count the copies of another node's
+    // tombstone. But a client that has made the tombstone must go on seeing it.
+    let own = Seen::all_own_writes(store);
+    let mut dots = Vec::new();
+    for (key, found_nothing) in writes {
+        let is_named = |dot: &Dot| !found_nothing || earlier.contains(*dot) || own.contains(*dot);
+        dots.extend(store.dot_of(key)?.filter(is_named));
+    }
+    Ok(Seen::of_all(dots))
 }
 
 /// Returns an upper bound on the size of the results, excluding values.

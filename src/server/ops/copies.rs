@@ -1,0 +1,122 @@
+//! Waiting until several nodes have a client's writes on disk.
+//!
+//! The count only rests on what the other nodes have confirmed to this process, so it may be too low.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::shared::error::{Error, Extra};
+use super::shared::seen::DEFAULT_WAIT;
+use super::shared::waiting::check_wait;
+use super::{Caller, Ops, Seen};
+use kvs_client::api::code::Code;
+use kvs_core::model::NodeId;
+
+/// For this long, a request counts again after every confirmation. After that it only polls, because
+/// many requests wait while a member is down, and every push to the others would wake them all.
+const PROMPT: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(50);
+
+impl Ops {
+    /// Waits until `min` nodes have all the writes, or their successors, and returns how many do.
+    ///
+    /// # Errors
+    /// `bad_request` if there are not so many nodes, and `too_few_copies` after `wait`, besides the
+    /// errors of any waiting request.
+    pub(crate) async fn await_copies(
+        &self,
+        caller: &Caller,
+        writes: &Seen,
+        min: usize,
+        wait: Option<Duration>,
+    ) -> Result<usize, Error> {
+        caller.check_could_write()?;
+        let wait = check_wait(wait)?.unwrap_or(DEFAULT_WAIT);
+        // A node that is starting may not know the members yet.
+        self.check_serving()?;
+        self.check_reachable(min)?;
+        if self.count_copies(writes) < min {
+            let _place = self.reserve_wait(caller, 0)?;
+            let sessions = async {
+                match &self.node.site {
+                    Some(site) if self.has_seen(writes) => site.keep_syncing().await,
+                    _ => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                _ = timeout(wait, self.until_copied(writes, min)) => self.recheck(caller)?,
+                why = self.await_abort(caller) => return Err(why),
+                never = sessions => match never {},
+            }
+        }
+        match self.count_copies(writes) {
+            copies if copies >= min => Ok(copies),
+            copies => Err(too_few_copies(copies, min)),
+        }
+    }
+
+    fn check_reachable(&self, min: usize) -> Result<(), Error> {
+        let (most, why) = match self.node.site {
+            Some(_) => (2, "a site only counts itself and its hub"),
+            None => (1 + self.current_peers().len(), "that is how many members this node knows of"),
+        };
+        if min > most {
+            return Err(Error::bad(format!("ask for no more copies than {most}; {why}")));
+        }
+        Ok(())
+    }
+
+    async fn until_copied(&self, writes: &Seen, min: usize) {
+        let began = self.clock().instant();
+        loop {
+            // This comes before the count, so that it misses no confirmation.
+            let confirmation = match &self.node.site {
+                Some(site) => site.next_confirmation(),
+                None => self.store().next_confirmation(),
+            };
+            if self.count_copies(writes) >= min {
+                return;
+            }
+            if self.clock().instant() - began < PROMPT {
+                let _ = timeout(PROMPT, confirmation).await;
+            } else {
+                sleep(POLL).await;
+            }
+        }
+    }
+
+    fn count_copies(&self, writes: &Seen) -> usize {
+        let others = if let Some(site) = &self.node.site {
+            usize::from(site.is_confirmed_by_hub(writes.runs()))
+        } else {
+            let peers = self.current_peers().into_iter();
+            peers.filter(|peer| self.store().is_confirmed_by(*peer, writes.runs())).count()
+        };
+        usize::from(self.has_seen(writes)) + others
+    }
+
+    /// Returns one id for each name among the other members. A member that has been wiped is also
+    /// listed under its former id for a while, and what that id has confirmed is gone.
+    fn current_peers(&self) -> Vec<NodeId> {
+        let members = self.node.members.borrow();
+        let mut latest = BTreeMap::new();
+        for (member, state) in members.iter().filter(|(it, _)| it.name != self.node.me.name) {
+            let rank = (state.is_up(), member.joined_at, member.id);
+            let best = latest.entry(member.name.as_str()).or_insert(rank);
+            *best = rank.max(*best);
+        }
+        latest.into_values().map(|(.., id)| id).collect()
+    }
+}
+
+fn too_few_copies(copies: usize, min: usize) -> Error {
+    let detail = format!(
+        "the number of copies is {copies} so far, not {min}. The write stands and keeps replicating, \
+         so do not repeat it; to wait longer, ask the node that accepted it again"
+    );
+    Error::new(Code::TooFewCopies, detail).with(Extra::Copies(copies))
+}
