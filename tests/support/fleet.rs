@@ -50,7 +50,11 @@ impl Source {
     }
 
     pub fn apply(&self, node: &Node, options: &[&str]) -> Ended {
-        on(node, &[&["apply", &self.path(""), "app", "--private"], options].concat())
+        self.apply_to(node, "app", options)
+    }
+
+    pub fn apply_to(&self, node: &Node, prefix: &str, options: &[&str]) -> Ended {
+        on(node, &[&["apply", &self.path(""), prefix, "--private"], options].concat())
     }
 }
 

@@ -16,7 +16,8 @@ pub(super) const RETRY_MAX: Duration = Duration::from_secs(600);
 /// cannot read it merely retries at once.
 #[derive(Serialize, Deserialize)]
 pub(super) struct Attempt {
-    pub manifest: AppliedManifest,
+    /// One for each layer.
+    pub manifests: Vec<AppliedManifest>,
     /// A hash of the follower's settings. With other settings, it retries at once.
     pub settings: String,
     /// How many processes have tried this apply.

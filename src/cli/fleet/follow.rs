@@ -5,32 +5,29 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use futures_util::future::select_all;
 use reqwest::Method;
-use reqwest::header::{ETAG, IF_NONE_MATCH};
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::attempt::{Attempt, RETRY_MAX, RETRY_MIN};
+use super::layers::{self, Apply, Layer, incomplete_error};
 use super::ownership::{Trust, UNSAFE};
 use super::report::{Reporter, general_failure};
-use super::versions::{Files, Versions, WantedFile, first_altered};
-use super::{
-    failure, hash_of, hook, key_of, not_applied, parse_prefix, read_file, read_head, read_keys,
-};
-use crate::client::{Client, ClientOptions, NodeRequest, header_text, prefix_path};
+use super::versions::{Files, Versions, first_altered};
+use super::{failure, hash_of, hook, key_of, parse_prefix, read_file, read_head};
+use crate::client::{Client, ClientOptions, NodeRequest, prefix_path};
 use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::Output;
 use crate::output::envelope::abbreviate;
 use crate::words::parse_duration;
 use kvs_client::api::Cluster;
-use kvs_client::api::manifest::{
-    FileList, FollowerReport, HEARTBEAT, ListedFile, MANIFEST_HEAD, ManifestHead, NAME_CHARS_MAX,
-    list_hash,
-};
-use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
-use kvs_core::model::{Key, Prefix, quoted};
+use kvs_client::api::manifest::{FollowerReport, HEARTBEAT, NAME_CHARS_MAX};
+use kvs_client::api::rollout::AppliedManifest;
+use kvs_core::model::site::covers;
+use kvs_core::model::{Key, Prefix};
 use kvs_runtime::clock::Clock;
 
 /// The pause after a request has failed.
@@ -57,6 +54,11 @@ reload fails, the last good files are put back and reloaded. Both commands run i
 directory of the version that is being checked or loaded. The follower accepts only an apply that
 was sent to a member, so the clients of a site cannot choose the files.
 
+With --overlay, the directory has the files of both prefixes, and the overlay's file wins if both have
+the same name. The follower waits until both are complete, checks and loads them together, and writes
+a status for each. Use this for the files that differ from site to site. The overlay should be a
+prefix that only this site may read, and that the site may not write.
+
 No other user may own or be able to write to DIR or a directory above it, unless you pass
 --trust-writers. If a file is edited or deleted there, the follower only reports a warning. The next
 version replaces the file, and so does `kvs apply --restore`. A program that rewrites its own
@@ -78,6 +80,10 @@ pub(crate) struct Follow {
     prefix: Prefix,
     /// The directory to keep up to date. The files appear in DIR/current
     dir: PathBuf,
+    /// A second prefix that `kvs apply` writes, whose files are added to those of PREFIX or replace
+    /// them
+    #[arg(long, value_name = "PREFIX2", env = "KVS_OVERLAY", value_parser = parse_overlay)]
+    overlay: Option<Prefix>,
     /// A command that must accept the new files before they are used
     #[arg(long, value_name = "COMMAND")]
     check: Option<String>,
@@ -104,13 +110,56 @@ pub(crate) struct Follow {
     trust_writers: bool,
 }
 
+/// An empty value means no overlay, so that one template can write the settings of every site.
+fn parse_overlay(text: &str) -> Result<Prefix, String> {
+    if text.is_empty() { Ok(Prefix::all()) } else { parse_prefix(text) }
+}
+
 impl Follow {
+    fn overlay(&self) -> Option<&Prefix> {
+        self.overlay.as_ref().filter(|it| !it.as_str().is_empty())
+    }
+
     fn trust(&self) -> Trust {
         if self.trust_writers { Trust::Writers } else { Trust::Owner }
     }
 
+    /// The common prefix, and then the overlay.
+    fn prefixes(&self) -> Vec<&Prefix> {
+        std::iter::once(&self.prefix).chain(self.overlay()).collect()
+    }
+
+    fn layers(&self) -> Vec<Layer<'_>> {
+        let layer = |prefix| {
+            let copy = self.report.as_ref().filter(|_| prefix == &self.prefix);
+            Layer::new(prefix, Reporter::new(prefix, self.prefixes(), copy))
+        };
+        self.prefixes().into_iter().map(layer).collect()
+    }
+
+    fn check_prefixes(&self) -> Result {
+        let (common, all) = (self.prefix.as_str(), self.prefixes());
+        if self
+            .overlay()
+            .map(Prefix::as_str)
+            .is_some_and(|it| covers(it, common) || covers(common, it))
+        {
+            return Err(CliError::usage(
+                "choose a prefix for --overlay that is neither inside PREFIX nor contains it",
+            ));
+        }
+        let is_unfit = |key: &Key| key.is_strong() || all.iter().any(|it| it.covers(key));
+        if self.report.as_ref().is_some_and(is_unfit) {
+            return Err(CliError::usage(
+                "choose a key for --report outside the prefix and strong/",
+            ));
+        }
+        Ok(())
+    }
+
     fn settings_hash(&self) -> String {
-        let all = json!([self.prefix.as_str(), self.check, self.reload, self.timeout]);
+        let prefixes: Vec<_> = self.prefixes().into_iter().map(Prefix::as_str).collect();
+        let all = json!([prefixes, self.check, self.reload, self.timeout]);
         hash_of(all.to_string().as_bytes())
     }
 }
@@ -119,17 +168,15 @@ struct Follower<'a> {
     args: &'a Follow,
     client: Client,
     versions: Versions,
-    reporter: Reporter<'a>,
+    layers: Vec<Layer<'a>>,
+    /// The first layer that was not whole at the last update.
+    waiting_for: Option<usize>,
     /// What an earlier process has left unfinished.
     earlier: Option<Attempt>,
-    /// The outcome for the latest whole manifest, or why there is none.
-    report: Option<FollowerReport>,
-    /// When to try that manifest again, and the pause before that.
+    /// When to try the manifests in the layers' reports again, and the pause before that.
     retry: Option<(Instant, Duration)>,
-    /// Set while that manifest's files are in use.
+    /// Set while the files of those manifests are in use.
     running: Option<Running>,
-    /// The prefix's `ETag` from before the last poll.
-    tag: Option<String>,
 }
 
 struct Running {
@@ -145,9 +192,7 @@ pub(crate) async fn follow(
     args: &Follow,
     out: &mut Output<'_>,
 ) -> Result {
-    if args.report.as_ref().is_some_and(|key| args.prefix.covers(key) || key.is_strong()) {
-        return Err(CliError::usage("choose a key for --report outside the prefix and strong/"));
-    }
+    args.check_prefixes()?;
     let urls = connection.urls()?;
     if args.no_plain_http
         && let Some(url) = urls.iter().find(|url| url.to_ascii_lowercase().starts_with("http:"))
@@ -168,11 +213,11 @@ pub(crate) async fn follow(
     let mut follower = Follower::start(args, client, versions, out).await;
     follower.update(out).await?;
     follower.check_files();
-    match follower.send_report().await {
+    match follower.send_reports().await {
         Err(error) if error.code() == "cannot_report" => notice(&error.to_string()),
         sent => sent?,
     }
-    if follower.report.is_some_and(|it| it.error.is_none()) {
+    if follower.layers.iter().all(|it| it.report.as_ref().is_some_and(|it| it.error.is_none())) {
         Ok(())
     } else {
         Err(CliError::Exit(1))
@@ -189,11 +234,13 @@ async fn keep_following(
     // SIGTERM lets an update finish. Any other end is treated like a power cut.
     let mut stop = signal(SignalKind::terminate()).map_err(CliError::usage)?;
     // Writing and syncing a large version keeps this thread busy for longer than a site waits.
-    let (options, prefix) = (connection.clone(), args.prefix.clone());
-    std::thread::Builder::new()
-        .spawn(move || crate::block_on(send_heartbeats(&options, &prefix)))
-        .map_err(CliError::usage)?;
-    let mut reporter = Reporter::new(&args.prefix, args.report.as_ref());
+    for prefix in args.prefixes() {
+        let (options, prefix) = (connection.clone(), prefix.clone());
+        std::thread::Builder::new()
+            .spawn(move || crate::block_on(send_heartbeats(&options, &prefix)))
+            .map_err(CliError::usage)?;
+    }
+    let mut layers = args.layers();
     let (mut last_problem, mut was_unsafe) = (String::new(), false);
     loop {
         let opened = match Versions::open(&args.dir, args.trust()) {
@@ -208,7 +255,7 @@ async fn keep_following(
                 if follower.run(connection, &mut stop, out).await.is_break() {
                     return Ok(());
                 }
-                (client, reporter) = (follower.client, follower.reporter);
+                (client, layers) = (follower.client, follower.layers);
                 (last_problem, was_unsafe) = (String::new(), false);
             }
             Err(error) => {
@@ -218,7 +265,7 @@ async fn keep_following(
                     notice(&format!("waiting: {error}"));
                 }
                 let report = async {
-                    if report_refusal(&client, &args.prefix, &mut reporter, &error).await.is_err()
+                    if report_refusal(&client, &mut layers, &error).await.is_err()
                         && let Ok(reopened) = Client::open(connection)
                     {
                         client = reopened.wait_if_busy(false);
@@ -236,18 +283,17 @@ async fn keep_following(
 }
 
 /// Fails the node's apply, so that a pipeline does not wait for it in vain.
-async fn report_refusal(
-    client: &Client,
-    prefix: &Prefix,
-    reporter: &mut Reporter<'_>,
-    error: &CliError,
-) -> Result {
-    let mut report = general_failure(error.to_string());
-    if let Ok(Some(stored)) = read_head(client, prefix).await {
-        (report.manifest, report.label) =
-            (stored.uuid, abbreviate(&stored.head.label, NAME_CHARS_MAX));
+async fn report_refusal(client: &Client, layers: &mut [Layer<'_>], error: &CliError) -> Result {
+    let mut sent = Ok(());
+    for Layer { prefix, reporter, .. } in layers {
+        let mut report = general_failure(error.to_string());
+        if let Ok(Some(stored)) = read_head(client, prefix).await {
+            (report.manifest, report.label) =
+                (stored.uuid, abbreviate(&stored.head.label, NAME_CHARS_MAX));
+        }
+        sent = sent.and(reporter.send(client, &report).await);
     }
-    reporter.send(client, &report).await
+    sent
 }
 
 async fn send_heartbeats(connection: &ClientOptions, prefix: &Prefix) -> Result {
@@ -271,17 +317,19 @@ impl<'a> Follower<'a> {
         out: &mut Output<'_>,
     ) -> Self {
         let earlier = versions.attempt().filter(|it| it.settings == args.settings_hash());
-        let is_empty = !args.once && versions.current().is_none();
+        let mut layers = args.layers();
+        for layer in layers.iter_mut().filter(|_| !args.once && versions.current().is_none()) {
+            layer.report = Some(general_failure(NO_FILES.to_owned()));
+        }
         let mut follower = Self {
             args,
             client,
             versions,
-            reporter: Reporter::new(&args.prefix, args.report.as_ref()),
+            layers,
+            waiting_for: None,
             earlier: None,
-            report: is_empty.then(|| general_failure(NO_FILES.to_owned())),
             retry: None,
             running: None,
-            tag: None,
         };
         // If the good files are current already, their reload may be what has killed the follower.
         if follower.versions.fallback().is_some_and(|it| Some(it) != follower.versions.current()) {
@@ -294,7 +342,7 @@ impl<'a> Follower<'a> {
         if let Some(attempt) = &earlier
             && let Some(wait) = attempt.retry_delay(clock.now())
         {
-            follower.report_outcome(&attempt.manifest, Some(attempt.error.clone()), out);
+            follower.report_outcome(&attempt.manifests, Some(&attempt.error), out);
             follower.retry = Some((clock.instant() + wait, wait.max(RETRY_MIN)));
             notice(&format!(
                 "the next try is in {} s, or after another `kvs apply`",
@@ -311,9 +359,9 @@ impl<'a> Follower<'a> {
         stop: &mut Signal,
         out: &mut Output<'_>,
     ) -> ControlFlow<()> {
-        let mut last_problem: Option<String> = None;
+        let mut last_problem = None;
         loop {
-            let tag = self.tag.clone();
+            let tags = self.tags();
             let waited = tokio::select! {
                 biased;
                 _ = stop.recv() => return ControlFlow::Break(()),
@@ -323,32 +371,35 @@ impl<'a> Follower<'a> {
                 return ControlFlow::Continue(());
             }
             let is_settled = last_problem.is_none()
-                && self.report.is_some()
+                && self.layers.iter().all(|it| it.report.is_some())
                 && self.retry.is_none()
                 && self.versions.current().is_some();
+            let is_refused = waited.as_ref().is_err_and(|error| error.status() == Some(403));
             let updated = match waited {
-                Ok(()) if is_settled && tag.is_some() && tag == self.tag => Ok(()),
+                Ok(()) if is_settled && tags.is_some() && tags == self.tags() => Ok(()),
                 Ok(()) => self.update(out).await,
+                // The status of a layer that can be read has to say what holds it up.
+                Err(error) if is_refused => self.update(out).await.and(Err(error)),
                 Err(error) => Err(error),
             };
             if let Err(error) = &updated
-                && last_problem.as_deref() != Some(error.code())
+                && last_problem != Some(self.kind_of(error))
             {
                 self.report_no_files(error);
             }
             self.check_files();
             let problem = match updated {
                 Err(error) if error.code() == "unreachable" => Some(error),
-                updated => updated.and(self.send_report().await).err(),
+                updated => updated.and(self.send_reports().await).err(),
             };
-            let code = problem.as_ref().map(|error| error.code().to_owned());
-            if let Some(error) = problem.as_ref().filter(|_| code != last_problem) {
+            let kind = problem.as_ref().map(|error| self.kind_of(error));
+            if let Some(error) = problem.as_ref().filter(|_| kind != last_problem) {
                 notice(&format!("waiting: {error}"));
             }
-            last_problem = code;
-            if problem.is_some_and(|error| !matches!(error, CliError::Failed { .. })) {
+            last_problem = kind;
+            if is_refused || problem.is_some_and(|it| !matches!(it, CliError::Failed { .. })) {
                 sleep(ERROR_PAUSE).await;
-                self.tag = None;
+                self.layers.iter_mut().for_each(|layer| layer.tag = None);
                 // The token or the CA may have been replaced.
                 if let Ok(reopened) = Client::open(connection) {
                     self.client = reopened.wait_if_busy(false);
@@ -357,34 +408,46 @@ impl<'a> Follower<'a> {
         }
     }
 
+    /// Tells a new problem from one that only has new details, such as the next missing file.
+    fn kind_of(&self, error: &CliError) -> (String, Option<usize>) {
+        (error.code().to_owned(), self.waiting_for)
+    }
+
     /// Reports why no apply has arrived. Files from before a restart excuse only a passing cause.
     fn report_no_files(&mut self, error: &CliError) {
         let is_lasting = error.code() == "no_manifest" || error.status() == Some(403);
         // A renewed token may lack the `read` scope. The site still accepts its heartbeats.
         let has_lost_access = error.code() == "forbidden";
-        if has_lost_access || self.report.as_ref().map_or(is_lasting, |it| it.manifest.is_nil()) {
-            (self.retry, self.running) = (None, None);
-            self.report = Some(general_failure(format!("the follower gets no files: {error}")));
+        for Layer { report, .. } in &mut self.layers {
+            if has_lost_access || report.as_ref().map_or(is_lasting, |it| it.manifest.is_nil()) {
+                (self.retry, self.running) = (None, None);
+                *report = Some(general_failure(format!("the follower gets no files: {error}")));
+            }
         }
     }
 
-    /// Returns when the prefix may have changed, or it is time to look anyway.
+    /// Returns `None` unless every layer has a tag.
+    fn tags(&self) -> Option<Vec<String>> {
+        self.layers.iter().map(|layer| layer.tag.clone()).collect()
+    }
+
+    /// Returns when a prefix may have changed, or it is time to look anyway.
     async fn wait_for_change(&mut self) -> Result {
         let has_chore =
             self.retry.is_some() || self.running.as_ref().is_some_and(|it| !it.is_copied);
         let wait = if has_chore { RETRY_MIN } else { IDLE_WAIT };
-        let path = format!("{}?limit=1", prefix_path("ls", &self.args.prefix));
-        let request = match &self.tag {
-            Some(tag) => NodeRequest::get(&format!("{path}&wait={}s", wait.as_secs()))
-                .header(IF_NONE_MATCH, tag),
-            None => NodeRequest::get(&path),
-        };
-        match self.client.send(request).await {
-            Err(error) if error.status() == Some(304) => self.prepare_draft(),
-            response => self.tag = header_text(&response?, ETAG),
+        let client = &self.client;
+        let polls =
+            self.layers.iter_mut().map(|layer| Box::pin(layer.wait_for_change(client, wait)));
+        let (polled, ..) = select_all(polls).await;
+        match polled {
+            Err(error) if error.status() == Some(304) => {
+                self.prepare_draft();
+                sleep(POLL_PAUSE).await;
+            }
+            // A node that cannot write has no tags.
+            has_tag => sleep(if has_tag? { POLL_PAUSE } else { ERROR_PAUSE }).await,
         }
-        // A node that cannot write has no tags.
-        sleep(if self.tag.is_some() { POLL_PAUSE } else { ERROR_PAUSE }).await;
         Ok(())
     }
 
@@ -403,39 +466,60 @@ impl<'a> Follower<'a> {
     /// Reports if the files in use have been opened to another user, or edited. Undoing an edit would
     /// restart a program that rewrites its own settings for ever.
     fn check_files(&mut self) {
-        let Some((running, report)) = self.running.as_mut().zip(self.report.as_mut()) else {
-            return;
-        };
+        let Some(running) = &mut self.running else { return };
+        let mut reports: Vec<_> = self.layers.iter_mut().flat_map(|it| &mut it.report).collect();
         let current = self.versions.current().unwrap_or_default();
         let checked = self.args.reload.as_ref().map(|_| self.args.trust().check_tree(&current));
         let warning = checked.and_then(Result::err).filter(|why| why.code() == UNSAFE).map(|why| {
             format!("a rollback to these files will not work, because {why}; {USE_A_COPY}")
         });
-        if let Some(warning) = warning.as_ref().filter(|_| warning != report.warning) {
-            notice(warning);
+        if let Some(text) = &warning
+            && reports.iter().all(|it| it.warning != warning)
+        {
+            notice(text);
         }
-        report.warning = warning;
+        for report in &mut reports {
+            report.warning.clone_from(&warning);
+        }
 
         let fingerprint = self.versions.fingerprint(&running.files);
         if running.fingerprint.replace(fingerprint) == Some(fingerprint) {
             return;
         }
         let edited = first_altered(&current, &running.files).map(Key::to_string);
-        if let Some(name) = edited.as_ref().filter(|_| edited != report.edited) {
+        if let Some(name) = &edited
+            && reports.iter().all(|it| it.edited != edited)
+        {
             notice(&format!("{name} was edited or deleted; `kvs apply --restore` puts it back"));
         }
-        report.edited = edited;
+        for report in reports {
+            report.edited.clone_from(&edited);
+        }
     }
 
-    /// Tries the node's version if it is whole and new. The outcome goes into `self.report`.
-    async fn update(&mut self, out: &mut Output<'_>) -> Result {
-        let prefix = &self.args.prefix;
-        let Rollout { manifest, drift, keys, .. } = read_keys(&self.client, prefix).await?;
-        let manifest = manifest.ok_or_else(|| not_applied(prefix))?;
-        if let Some(drift) = drift.iter().find(|it| it.kind != "added") {
-            return Err(incomplete_error(&drift.name, &drift.kind));
+    /// Reads the apply of each layer. If one is not whole, it blocks a new apply of the other.
+    async fn read_applies(&mut self) -> Result<Vec<Apply>> {
+        let mut applies = Vec::new();
+        for Layer { prefix, .. } in &self.layers {
+            applies.push(Apply::read(&self.client, prefix).await);
         }
-        let is_tried = self.report.as_ref().is_some_and(|it| it.manifest == manifest.uuid);
+        self.waiting_for = applies.iter().position(Result::is_err);
+        let obstacle = (self.layers.iter().zip(&applies))
+            .find_map(|(layer, apply)| Some(layer.describe_wait(apply.as_ref().err()?)));
+        for (at, (layer, apply)) in self.layers.iter_mut().zip(&applies).enumerate() {
+            let is_new = apply.as_ref().is_ok_and(|it| !self.versions.is_in_use(at, &it.manifest));
+            layer.blocked_by = obstacle.clone().filter(|_| is_new);
+        }
+        applies.into_iter().collect()
+    }
+
+    /// Tries the node's version if it is whole and new. The outcome goes into the layers' reports.
+    async fn update(&mut self, out: &mut Output<'_>) -> Result {
+        let applies = self.read_applies().await?;
+        let manifests: Vec<_> = applies.iter().map(|it| it.manifest.clone()).collect();
+        let uuids = || manifests.iter().map(|it| it.uuid);
+        let is_tried =
+            self.layers.iter().flat_map(|it| &it.report).map(|it| it.manifest).eq(uuids());
         let is_due = match self.retry {
             Some((at, _)) => at <= Clock::system().instant(),
             None => self.versions.current().is_none(),
@@ -443,38 +527,34 @@ impl<'a> Follower<'a> {
         if is_tried && !is_due {
             return Ok(());
         }
-        let stored = read_head(&self.client, prefix).await?.filter(|it| it.uuid == manifest.uuid);
-        let stored = stored.ok_or_else(|| incomplete_error(MANIFEST_HEAD, "changed"))?;
-        let files = listed_files(keys, &stored.head)
-            .ok_or_else(|| self.client.bad_response("the files do not match the manifest"))?;
-        if stored.is_from_site {
-            let why = "a site wrote this manifest, and followers only install those of members; run \
-                       `kvs apply` on a member";
-            (self.retry, self.running) = (None, None);
-            self.report_outcome(&manifest, Some(why.to_owned()), out);
-            return Ok(());
-        }
-        if self.versions.current().is_some() && self.versions.is_superseded(&manifest.applied_at) {
-            let Cluster { site, converged, .. } =
-                self.client.parse(&self.client.get("/cluster").await?)?;
-            if site.is_some() && converged != Some(true) {
-                let why = "the site has an older version than the one in use, and has yet to sync";
-                return Err(failure("outdated", why));
+        let files = match layers::merge(&self.layers, &applies) {
+            Ok(files) => files,
+            Err(why) => {
+                (self.retry, self.running) = (None, None);
+                self.report_outcome(&manifests, Some(&why), out);
+                return Ok(());
             }
-        }
+        };
+        self.check_not_outdated(&manifests).await?;
         // Other commands have yet to pass.
-        let contents = manifest.hash.clone() + &stored.head.private;
+        let contents: String = applies
+            .iter()
+            .flat_map(|it| [it.manifest.hash.as_str(), &it.stored.head.private])
+            .collect();
         let hash =
             hash_of(json!([contents, self.args.check, self.args.reload]).to_string().as_bytes());
-        let earlier = self.earlier.as_ref().filter(|it| it.manifest.uuid == manifest.uuid);
+        let earlier = self.earlier.as_ref();
+        let earlier = earlier.filter(|it| it.manifests.iter().map(|it| it.uuid).eq(uuids()));
         let attempt = Attempt {
-            manifest: manifest.clone(),
+            manifests: manifests.clone(),
             settings: self.args.settings_hash(),
             starts: earlier.map_or(1, |it| it.starts.saturating_add(1)),
             began_at: Clock::system().now(),
             error: INTERRUPTED.to_owned(),
         };
-        let must_restore = stored.head.restore && !self.versions.is_in_use(&manifest.applied_at);
+        let must_restore = applies.iter().enumerate().any(|(at, apply)| {
+            apply.stored.head.restore && !self.versions.is_in_use(at, &apply.manifest)
+        });
         let error = match self.install(&hash, &files, must_restore, &attempt).await {
             Ok(()) => None,
             Err(error) if matches!(error.code(), "file" | "failed" | "rolled_back") => Some(error),
@@ -485,7 +565,7 @@ impl<'a> Follower<'a> {
             self.versions.prune();
             self.versions.discard_draft();
         } else {
-            self.versions.mark_in_use(&manifest.applied_at);
+            self.versions.mark_in_use(&manifests);
             self.versions.hide_earlier_copies(&files);
         }
         let why = error.as_ref().map(ToString::to_string);
@@ -502,34 +582,67 @@ impl<'a> Follower<'a> {
             self.retry.filter(|_| is_tried).map_or(RETRY_MIN, |(_, it)| RETRY_MAX.min(2 * it));
         let may_recover = error.as_ref().is_some_and(|error| error.code() != "rolled_back");
         self.retry = may_recover.then(|| (Clock::system().instant() + pause, pause));
-        self.report_outcome(&manifest, why, out);
+        self.report_outcome(&manifests, why.as_deref(), out);
         Ok(())
     }
 
-    /// Prints the outcome for `manifest` and makes it the report, unless it is no news.
+    /// Fails if a site that has yet to sync would take a layer back to an earlier apply.
+    async fn check_not_outdated(&self, manifests: &[AppliedManifest]) -> Result {
+        let is_older =
+            manifests.iter().enumerate().any(|(at, it)| self.versions.is_superseded(at, it));
+        if is_older && self.versions.current().is_some() {
+            let Cluster { site, converged, .. } =
+                self.client.parse(&self.client.get("/cluster").await?)?;
+            if site.is_some() && converged != Some(true) {
+                let why = "the site has an older version than the one in use, and has yet to sync";
+                return Err(failure("outdated", why));
+            }
+        }
+        Ok(())
+    }
+
+    /// Prints the outcome for the layers' `manifests` and makes it their reports, unless it is no news.
     fn report_outcome(
         &mut self,
-        manifest: &AppliedManifest,
-        error: Option<String>,
+        manifests: &[AppliedManifest],
+        error: Option<&str>,
         out: &mut Output<'_>,
     ) {
-        let report = FollowerReport {
-            manifest: manifest.uuid,
-            label: abbreviate(&manifest.label, NAME_CHARS_MAX),
-            follower: self.versions.id(),
-            error,
-            edited: None,
-            warning: None,
-            has_heartbeat: !self.args.once,
-        };
-        // The output of a retry often differs only in its times, which are not worth sending.
-        let gist = |it: &FollowerReport| {
-            (it.manifest, it.error.as_ref().and_then(|why| why.lines().next().map(str::to_owned)))
-        };
-        if self.report.as_ref().is_none_or(|earlier| gist(earlier) != gist(&report)) {
-            // A log that is full or closed must not stop the updates.
-            let _ = print(&self.args.prefix, &report, out);
-            self.report = Some(report);
+        let label = |manifest: &AppliedManifest| abbreviate(&manifest.label, NAME_CHARS_MAX);
+        let prefixes = self.args.prefixes();
+        for (at, (layer, manifest)) in self.layers.iter_mut().zip(manifests).enumerate() {
+            let mut context = String::new();
+            if let Some((other_at, (other, prefix))) =
+                manifests.iter().zip(&prefixes).enumerate().find(|(other_at, _)| *other_at != at)
+            {
+                let is_only_change = self.versions.is_in_use(at, manifest)
+                    && !self.versions.is_in_use(other_at, other);
+                let other = format!("{} of {prefix}/", label(other));
+                context = if is_only_change {
+                    format!("the new apply {other} has failed: ")
+                } else {
+                    format!("together with {other}: ")
+                };
+            }
+            let report = FollowerReport {
+                manifest: manifest.uuid,
+                label: label(manifest),
+                follower: self.versions.id(),
+                error: error.map(|why| context + why),
+                edited: None,
+                warning: None,
+                has_heartbeat: !self.args.once,
+            };
+            // The output of a retry often differs only in its times, which are not worth sending.
+            let gist = |it: &FollowerReport| {
+                let first_line = it.error.as_ref().and_then(|why| why.lines().next());
+                (it.manifest, first_line.map(str::to_owned))
+            };
+            if layer.report.as_ref().is_none_or(|earlier| gist(earlier) != gist(&report)) {
+                // A log that is full or closed must not stop the updates.
+                let _ = print(layer.prefix, &report, out);
+                layer.report = Some(report);
+            }
         }
     }
 
@@ -547,22 +660,19 @@ impl<'a> Follower<'a> {
         {
             return Ok(());
         }
-        if self.report.as_ref().is_some_and(|it| it.error.is_some()) {
+        if self.layers.iter().flat_map(|it| &it.report).any(|it| it.error.is_some()) {
             // This is the last chance if a command kills the follower.
-            let _ = self.send_report().await;
+            let _ = self.send_reports().await;
         }
         let Self { args, client, versions, .. } = self;
         // A busy node must not make the whole download start again.
         let client = client.wait_if_busy(true);
         versions.prune();
         for (name, file) in versions.prepare_draft(files)? {
-            let key = key_of(&args.prefix, name.as_str())?;
+            let key = key_of(&file.prefix, name.as_str())?;
             let bytes = read_file(&client, &key, &file.hash).await?;
-            versions.add(
-                &name,
-                &file,
-                &bytes.ok_or_else(|| incomplete_error(name.as_str(), "changed"))?,
-            )?;
+            let changed = || incomplete_error(&file.prefix, name.as_str(), "changed");
+            versions.add(&name, &file, &bytes.ok_or_else(changed)?)?;
         }
         let new = versions.commit_draft(hash)?;
         versions.save_attempt(attempt)?;
@@ -604,32 +714,13 @@ impl<'a> Follower<'a> {
         self.activate(&good).await.map(|()| true)
     }
 
-    async fn send_report(&mut self) -> Result {
-        let Some(report) = &self.report else { return Ok(()) };
-        self.reporter.send(&self.client, report).await
+    async fn send_reports(&mut self) -> Result {
+        let mut sent = Ok(());
+        for layer in &mut self.layers {
+            sent = sent.and(layer.send_report(&self.client).await);
+        }
+        sent
     }
-}
-
-/// Returns the files among `keys`, if they are those that `head` covers.
-fn listed_files(keys: Vec<AppliedKey>, head: &ManifestHead) -> Option<Files> {
-    let listed = keys.into_iter().filter(|key| !key.unlisted);
-    let list: FileList =
-        listed.map(|key| (key.name, ListedFile(key.hash, key.executable))).collect();
-    if list_hash(&list) != head.hash {
-        return None;
-    }
-    let private = head.private_among(list.keys());
-    let wanted = |(name, ListedFile(hash, is_executable))| {
-        let is_private = private.contains(&name);
-        (name, WantedFile { hash, is_executable, is_private })
-    };
-    Some(list.into_iter().map(wanted).collect())
-}
-
-fn incomplete_error(name: &str, kind: &str) -> CliError {
-    let name = quoted(name);
-    let why = "they are still arriving, or were changed without `kvs apply`";
-    failure("incomplete", format!("the keys do not match the manifest ({kind}: {name}); {why}"))
 }
 
 fn in_use_error(dir: &Path) -> CliError {

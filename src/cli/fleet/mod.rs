@@ -2,6 +2,7 @@
 //!
 //! A *follower* is a running `kvs follow`. It uses these modules:
 //!
+//! - `layers` reads the applies of its prefixes, and merges their files.
 //! - `versions` stores the files, and `ownership` checks that no other user can change them.
 //! - `attempt` remembers an apply that has not succeeded.
 //! - `hook` runs the user's commands.
@@ -14,6 +15,7 @@ mod attempt;
 pub(crate) mod follow;
 mod git;
 mod hook;
+mod layers;
 mod ownership;
 mod report;
 pub(crate) mod rollout;

@@ -17,6 +17,8 @@ use kvs_core::model::{ContentType, Key, Prefix};
 
 pub(super) struct Reporter<'a> {
     prefix: &'a Prefix,
+    /// All the prefixes that the follower follows. A status under one of them would count as drift.
+    followed: Vec<&'a Prefix>,
     /// The key of `--report`.
     copy: Option<&'a Key>,
     /// What has been written, in case the token may not read it back.
@@ -24,8 +26,12 @@ pub(super) struct Reporter<'a> {
 }
 
 impl<'a> Reporter<'a> {
-    pub(super) fn new(prefix: &'a Prefix, copy: Option<&'a Key>) -> Self {
-        Self { prefix, copy, sent: BTreeMap::new() }
+    pub(super) fn new(
+        prefix: &'a Prefix,
+        followed: Vec<&'a Prefix>,
+        copy: Option<&'a Key>,
+    ) -> Self {
+        Self { prefix, followed, copy, sent: BTreeMap::new() }
     }
 
     pub(super) async fn send(&mut self, client: &Client, report: &FollowerReport) -> Result {
@@ -36,8 +42,10 @@ impl<'a> Reporter<'a> {
         }
         let cluster: Cluster = client.parse(&client.get("/cluster").await?)?;
         let Some(site) = cluster.site else { return copied };
-        let mut why = "this site needs a prefix to write; use `kvs site set --write`".to_owned();
-        for key in report_keys(&site.name, site.write.iter().map(String::as_str), self.prefix) {
+        let mut why = "this site needs a prefix to write outside those that it follows; use `kvs site set --write`".to_owned();
+        let mut keys = report_keys(&site.name, site.write.iter().map(String::as_str), self.prefix);
+        keys.retain(|key| !self.followed.iter().any(|prefix| prefix.covers(key)));
+        for key in keys {
             match self.store(client, &key, Some(cluster.node.member.id), report).await {
                 Err(error) if error.status() == Some(403) => why = error.to_string(),
                 stored => return stored.and(copied),

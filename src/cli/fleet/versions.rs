@@ -6,7 +6,8 @@
 //! .versions/N-HASH                a whole version, which the follower never changes
 //! .versions/draft                 where the next version is put together
 //! .versions/attempt               describes the last try, unless that has succeeded
-//! .versions/lock                  contains the time of the last apply that was in use
+//! .versions/lock                  contains the time of the last apply that was in use, on a line
+//!                                 for each layer
 //! ```
 //!
 //! Each step is on disk before the next begins, so after a power cut the links show the follower
@@ -26,7 +27,8 @@ use super::hash_of;
 use super::ownership::{Trust, UNSAFE, dir_builder};
 use crate::data::write::VALUE_BYTES_MAX;
 use crate::error::{CliError, Result};
-use kvs_core::model::Key;
+use kvs_client::api::rollout::AppliedManifest;
+use kvs_core::model::{Key, Prefix};
 
 const CURRENT: &str = "current";
 const FALLBACK: &str = ".fallback";
@@ -43,6 +45,8 @@ const OTHERS: u32 = 0o077;
 /// A file as its manifest describes it.
 #[derive(Clone)]
 pub(super) struct WantedFile {
+    /// The layer that it comes from.
+    pub prefix: Prefix,
     pub hash: String,
     pub is_executable: bool,
     pub is_private: bool,
@@ -170,22 +174,29 @@ impl Versions {
         format!("{:.8}", hash_of(self.root.as_os_str().as_encoded_bytes()))
     }
 
-    /// Whether a later apply has been in use. RFC 3339 times sort as text.
-    pub(super) fn is_superseded(&self, applied_at: &str) -> bool {
-        fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last.as_str() > applied_at)
+    /// When the apply that was last in use in a layer was made. RFC 3339 times sort as text.
+    fn applied_at(&self, layer: usize) -> Option<String> {
+        Some(fs::read_to_string(self.root.join(LOCK)).ok()?.lines().nth(layer)?.to_owned())
     }
 
-    pub(super) fn is_in_use(&self, applied_at: &str) -> bool {
-        fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last == applied_at)
+    /// Whether a later apply has been in use in this layer.
+    pub(super) fn is_superseded(&self, layer: usize, manifest: &AppliedManifest) -> bool {
+        self.applied_at(layer).is_some_and(|last| last > manifest.applied_at)
     }
 
-    pub(super) fn mark_in_use(&mut self, applied_at: &str) {
-        if self.is_in_use(applied_at) {
+    pub(super) fn is_in_use(&self, layer: usize, manifest: &AppliedManifest) -> bool {
+        self.applied_at(layer).is_some_and(|last| last == manifest.applied_at)
+    }
+
+    pub(super) fn mark_in_use(&mut self, manifests: &[AppliedManifest]) {
+        let times: Vec<_> = manifests.iter().map(|it| it.applied_at.as_str()).collect();
+        let text = times.join("\n");
+        if fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last == text) {
             return;
         }
         // Without the note, a restored node's version is merely taken for the latest, and
         // `kvs apply --restore` may take effect a second time.
-        let _ = self.lock.set_len(0).and_then(|()| self.lock.write_all(applied_at.as_bytes()));
+        let _ = self.lock.set_len(0).and_then(|()| self.lock.write_all(text.as_bytes()));
     }
 
     /// Fills the draft from the current version, and returns the files that it still lacks.

@@ -34,7 +34,7 @@ pub(super) const OPTIONAL_KEYS: [&str; 11] = [
 ];
 
 /// Environment variables that kvs reads for other purposes.
-const OTHER_VARIABLES: [&str; 8] = [
+const OTHER_VARIABLES: [&str; 9] = [
     "KVS_ANONYMOUS_SCOPES",
     "KVS_SOCKET",
     "KVS_JOIN",
@@ -43,6 +43,7 @@ const OTHER_VARIABLES: [&str; 8] = [
     "KVS_TOKEN",
     "KVS_TOKEN_FILE",
     "KVS_CA",
+    "KVS_OVERLAY",
 ];
 
 /// The maximum edit distance at which a variable is reported as a likely typo.

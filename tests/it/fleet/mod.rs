@@ -4,6 +4,7 @@ mod apply;
 mod faults;
 mod follow;
 mod health;
+mod overlay;
 mod rollout;
 mod sentinel;
 mod tills;

@@ -1,0 +1,149 @@
+//! The prefixes that a follower combines into one directory: the common files, and an overlay if it
+//! has one. Each is a *layer*, with its own applies and its own status.
+
+use std::time::Duration;
+
+use reqwest::header::{ETAG, IF_NONE_MATCH};
+
+use super::report::{Reporter, general_failure};
+use super::versions::{Files, WantedFile};
+use super::{StoredHead, failure, not_applied, read_head, read_keys};
+use crate::client::{Client, NodeRequest, header_text, prefix_path};
+use crate::error::{CliError, Result};
+use kvs_client::api::manifest::{
+    FileList, FollowerReport, ListedFile, MANIFEST_HEAD, ManifestHead, list_hash,
+};
+use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Rollout};
+use kvs_core::model::{Key, Prefix, quoted};
+
+const INCOMPLETE: &str = "they are still arriving, or were changed without `kvs apply`";
+
+/// What a follower keeps for one prefix.
+pub(super) struct Layer<'a> {
+    pub prefix: &'a Prefix,
+    pub reporter: Reporter<'a>,
+    /// The outcome for the latest whole manifest, or why there is none.
+    pub report: Option<FollowerReport>,
+    /// Set while a new apply of this layer has to wait for the other layer.
+    pub blocked_by: Option<String>,
+    /// The prefix's `ETag` from before the last poll.
+    pub tag: Option<String>,
+}
+
+impl<'a> Layer<'a> {
+    pub(super) fn new(prefix: &'a Prefix, reporter: Reporter<'a>) -> Self {
+        Self { prefix, reporter, report: None, blocked_by: None, tag: None }
+    }
+
+    /// Updates the tag, and returns whether the node has given one. If the prefix still has the same
+    /// tag after `wait`, this fails with the status 304.
+    pub(super) async fn wait_for_change(
+        &mut self,
+        client: &Client,
+        wait: Duration,
+    ) -> Result<bool> {
+        let path = format!("{}?limit=1", prefix_path("ls", self.prefix));
+        let request = match &self.tag {
+            Some(tag) => NodeRequest::get(&format!("{path}&wait={}s", wait.as_secs()))
+                .header(IF_NONE_MATCH, tag),
+            None => NodeRequest::get(&path),
+        };
+        self.tag = header_text(&client.send(request).await?, ETAG);
+        Ok(self.tag.is_some())
+    }
+
+    /// Says why this layer holds up the other. The text leaves out the missing file, or else the status
+    /// would cross the site's link again for each file that arrives.
+    pub(super) fn describe_wait(&self, error: &CliError) -> String {
+        let why = match error.code() {
+            "incomplete" => format!("its keys do not match the manifest; {INCOMPLETE}"),
+            _ => error.to_string(),
+        };
+        format!("the follower is waiting for {}/: {why}", self.prefix)
+    }
+
+    pub(super) async fn send_report(&mut self, client: &Client) -> Result {
+        // The other layer's keys may be just about to arrive. A status that names no apply gives the
+        // reason to a pipeline, but does not fail it.
+        let blocked = self.blocked_by.clone().map(general_failure);
+        let Some(report) = blocked.as_ref().or(self.report.as_ref()) else { return Ok(()) };
+        self.reporter.send(client, report).await
+    }
+}
+
+/// An apply of which the node has every key.
+pub(super) struct Apply {
+    pub manifest: AppliedManifest,
+    pub stored: StoredHead,
+    files: Files,
+}
+
+impl Apply {
+    /// Reads the latest apply of `prefix`. Fails unless the keys match its manifest.
+    pub(super) async fn read(client: &Client, prefix: &Prefix) -> Result<Self> {
+        let Rollout { manifest, drift, keys, .. } = read_keys(client, prefix).await?;
+        let manifest = manifest.ok_or_else(|| not_applied(prefix))?;
+        if let Some(drift) = drift.iter().find(|it| it.kind != "added") {
+            return Err(incomplete_error(prefix, &drift.name, &drift.kind));
+        }
+        let stored = read_head(client, prefix).await?.filter(|it| it.uuid == manifest.uuid);
+        let stored = stored.ok_or_else(|| incomplete_error(prefix, MANIFEST_HEAD, "changed"))?;
+        let files = listed_files(prefix, keys, &stored.head)
+            .ok_or_else(|| client.bad_response("the files do not match the manifest"))?;
+        Ok(Self { manifest, stored, files })
+    }
+}
+
+/// Combines the layers' files. A file of a later layer replaces a file of the same name.
+///
+/// Fails with the reason if the applies must not be installed.
+pub(super) fn merge(layers: &[Layer<'_>], applies: &[Apply]) -> Result<Files, String> {
+    let mut merged = Files::new();
+    for (Layer { prefix, .. }, apply) in layers.iter().zip(applies) {
+        if apply.stored.is_from_site {
+            return Err(format!(
+                "a site wrote this manifest of {prefix}/, and followers only install those of \
+                 members; run `kvs apply` on a member"
+            ));
+        }
+        merged.extend(apply.files.clone());
+    }
+    for (name, file) in &merged {
+        for (end, _) in name.as_str().match_indices('/') {
+            if let Ok(parent) = Key::parse(name.as_str().split_at(end).0)
+                && let Some(other) = merged.get(&parent).filter(|it| it.prefix != file.prefix)
+            {
+                return Err(format!(
+                    "{} is a file in {}/ and a directory in {}/; rename one of them",
+                    quoted(parent.as_str()),
+                    other.prefix,
+                    file.prefix
+                ));
+            }
+        }
+    }
+    Ok(merged)
+}
+
+/// Returns the files among `keys`, if they are those that `head` covers.
+fn listed_files(prefix: &Prefix, keys: Vec<AppliedKey>, head: &ManifestHead) -> Option<Files> {
+    let listed = keys.into_iter().filter(|key| !key.unlisted);
+    let list: FileList =
+        listed.map(|key| (key.name, ListedFile(key.hash, key.executable))).collect();
+    if list_hash(&list) != head.hash {
+        return None;
+    }
+    let private = head.private_among(list.keys());
+    let wanted = |(name, ListedFile(hash, is_executable))| {
+        let is_private = private.contains(&name);
+        (name, WantedFile { prefix: prefix.clone(), hash, is_executable, is_private })
+    };
+    Some(list.into_iter().map(wanted).collect())
+}
+
+pub(super) fn incomplete_error(prefix: &Prefix, name: &str, kind: &str) -> CliError {
+    let name = quoted(name);
+    let message =
+        format!("the keys of {prefix}/ do not match the manifest ({kind}: {name}); {INCOMPLETE}");
+    failure("incomplete", message)
+}
