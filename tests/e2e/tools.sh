@@ -87,8 +87,8 @@ prepare_actionlint() {
 
 # Puts the stores that the `peers` benchmark compares kvs with on the PATH.
 prepare_peers() {
-    local dir="$kvs_tools/peers" packages=(consul==1.7.3 valkey-server==9.1.0) etcd=3.5.16
-    export PATH="$dir/bin:$PATH"
+    local dir="$kvs_tools/peers" packages=(consul==1.7.3 valkey-server==9.1.0)
+    export PATH="$dir-testing:$dir/bin:$PATH"
     if ((!prepare_install)); then return 0; fi
     if ! grep -qsxF "${packages[*]}" "$dir/complete"; then
         prepare_say "installing ${packages[*]}"
@@ -98,27 +98,29 @@ prepare_peers() {
             prepare_say "continuing without them; they need micromamba"
         fi
     fi
-    if [[ $(etcd --version 2>/dev/null) != *"$etcd"* ]]; then
-        extract_etcd "$etcd" "$dir/bin" || prepare_say "continuing without etcd $etcd"
+    if [[ ! -x $dir-testing/etcd || ! -x $dir-testing/nats-server ]]; then
+        extract_from_testing "$dir-testing" || prepare_say "continuing without etcd and NATS"
     fi
 }
 
-# extract_etcd VERSION DIR: conda-forge and Debian 12 only have etcd 3.4, so this takes Debian 13's
-# package from the system's mirror, without adding Debian 13 to the system's sources.
-extract_etcd() (
+# extract_from_testing DIR: conda-forge and Debian 12 have no current etcd or NATS, so this takes the
+# packages of Debian testing from the system's mirror, without adding that to the system's sources.
+# Their versions change over time, and the benchmark prints them.
+extract_from_testing() (
     may_use_apt || exit
     update_package_lists
-    prepare_say "extracting etcd $1 from Debian 13's package"
+    prepare_say "extracting etcd and NATS from the packages of Debian testing"
     scratch=$(mktemp -d) && cd "$scratch" || exit
     trap 'rm -rf "$scratch"' EXIT
     # shellcheck disable=SC2016 # apt expands this.
     mirror=$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)
-    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror trixie main" >s.list
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror testing main" >s.list
     mkdir -p lists/partial
     apt=(timeout 600 apt-get -qq -o Dir::Etc::sourcelist="$PWD/s.list" -o Dir::Etc::sourceparts=-)
     apt+=(-o Dir::State::lists="$PWD/lists" -o Dir::Cache="$PWD")
-    "${apt[@]}" update && "${apt[@]}" download "etcd-server=$1-*" && dpkg -x ./*.deb . &&
-        install -D usr/bin/etcd "$2/etcd"
+    "${apt[@]}" update && "${apt[@]}" download etcd-server nats-server &&
+        dpkg -x etcd-server*.deb . && dpkg -x nats-server*.deb . &&
+        install -D -t "$1" usr/bin/etcd usr/sbin/nats-server
 )
 
 # TypeScript checks the page's JavaScript against its JSDoc.

@@ -3,16 +3,11 @@
 use axum::http::Request;
 use bytes::Bytes;
 use h2::client::SendRequest;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::load::{Line, VALUE, document};
 use super::servers::{Protocol, Server};
-use super::valkey;
-
-/// A NATS bucket that keeps as many versions per key as kvs does.
-const BUCKET: &str = r#"{"name":"KV_b","subjects":["$KV.b.>"],"max_msgs_per_subject":9,
-    "storage":"file","allow_direct":true,"allow_rollup_hdrs":true,"discard":"new"}"#;
+use super::{nats, valkey};
 
 /// The last version a client saw, in the server's format. Initially empty.
 pub type Seen = String;
@@ -22,11 +17,11 @@ pub enum Speaker {
     Http(Box<Line>),
     Consul(Box<Line>),
     Valkey(valkey::Connection),
-    Nats(Text),
+    Nats(nats::Connection),
     Etcd(SendRequest<Bytes>),
 }
 
-/// How clients connect. Those of etcd and Valkey can send concurrent requests on one connection.
+/// How clients connect. Those of etcd, NATS and Valkey can send concurrent requests on one connection.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Connections {
     Separate,
@@ -41,11 +36,13 @@ impl Connections {
             return;
         }
         let mut shared = vec![None; server.addresses.len()];
+        let mut shared_nats = vec![None; server.addresses.len()];
         let mut pipeline = None;
         for (client, speaker) in speakers.enumerate() {
             let member = client % server.addresses.len();
             match speaker {
                 Speaker::Etcd(own) => *own = shared[member].get_or_insert(own.clone()).clone(),
+                Speaker::Nats(own) => *own = shared_nats[member].get_or_insert(own.clone()).clone(),
                 Speaker::Valkey(own) => {
                     let open = || valkey::pipeline(server.addresses[0]);
                     *own = valkey::Connection::Shared(pipeline.get_or_insert_with(open).clone());
@@ -56,26 +53,8 @@ impl Connections {
     }
 }
 
-/// A connection to NATS.
-pub struct Text {
-    stream: TcpStream,
-    request: Vec<u8>,
-    answer: Vec<u8>,
-    /// Names the subject of this client's replies.
-    client: u32,
-}
-
 fn as_text(value: &[u8]) -> &str {
     std::str::from_utf8(value).expect("a text")
-}
-
-/// Creates the NATS bucket.
-pub async fn make_bucket(server: &Server) {
-    let Speaker::Nats(mut text) = Speaker::open(server, 0).await else {
-        unreachable!("the server speaks another protocol")
-    };
-    let answer = text.ask_nats("$JS.API.STREAM.CREATE.KV_b", "", BUCKET).await;
-    assert!(answer.contains("\"config\""), "{answer}");
 }
 
 impl Speaker {
@@ -87,7 +66,10 @@ impl Speaker {
         if server.protocol == Protocol::Consul {
             return Self::Consul(Box::new(target.connect().await));
         }
-        let mut stream = TcpStream::connect(target.address).await.expect("the server listens");
+        if server.protocol == Protocol::Nats {
+            return Self::Nats(nats::Connection::open(target.address).await);
+        }
+        let stream = TcpStream::connect(target.address).await.expect("the server listens");
         stream.set_nodelay(true).expect("an option");
         if server.protocol == Protocol::Etcd {
             // gRPC's own clients enlarge these windows as needed. With HTTP/2's default of 64 kB,
@@ -98,17 +80,7 @@ impl Speaker {
             tokio::spawn(connection);
             return Self::Etcd(send);
         }
-        let answer = Vec::with_capacity(1024);
-        if server.protocol == Protocol::Valkey {
-            return Self::Valkey(valkey::Connection::Own(stream, answer));
-        }
-        let hello = format!(
-            "CONNECT {{\"verbose\":false,\"headers\":true}}\r\nSUB i.{client} 1\r\nPING\r\n"
-        );
-        stream.write_all(hello.as_bytes()).await.expect("the server reads");
-        let mut text = Text { stream, request: Vec::with_capacity(512), answer, client };
-        text.until(|answer| answer.ends_with(b"PONG\r\n").then_some(())).await;
-        Self::Nats(text)
+        Self::Valkey(valkey::Connection::Own(stream, Vec::with_capacity(1024)))
     }
 
     pub async fn get(&mut self, key: &str) -> bool {
@@ -123,10 +95,7 @@ impl Speaker {
                 assert_eq!(ask_consul(line, "GET", &format!("{key}?{mode}"), b"").await, 200);
             }
             Self::Valkey(line) => assert_eq!(line.ask(&["GET", key]).await, as_text(VALUE)),
-            Self::Nats(text) => {
-                let subject = format!("$JS.API.DIRECT.GET.KV_b.$KV.b.{}", subject(key));
-                assert!(text.ask_nats(&subject, "", "").await.ends_with(as_text(VALUE)));
-            }
+            Self::Nats(line) => return line.get(key).await.ends_with(as_text(VALUE)),
             Self::Etcd(send) => {
                 etcd_get(send, key).await;
             }
@@ -220,10 +189,9 @@ impl Speaker {
             Self::Valkey(line) => {
                 assert_eq!(line.ask(&["SET", key, as_text(value)]).await, "OK")
             }
-            Self::Nats(text) => {
-                let answer =
-                    text.ask_nats(&format!("$KV.b.{}", subject(key)), "", as_text(value)).await;
-                assert!(answer.contains("\"seq\""), "{answer}");
+            Self::Nats(line) => {
+                let answer = line.put(key, "", as_text(value)).await;
+                return answer.contains("\"seq\"") && !answer.contains("\"error\"");
             }
             Self::Etcd(send) => {
                 return ask_etcd(send, "KV/Put", &etcd_put(key, value)).await.is_some();
@@ -268,21 +236,17 @@ impl Speaker {
                 *seen = new;
                 true
             }
-            Self::Nats(text) => {
-                let header = "Nats-Expected-Last-Subject-Sequence";
-                let headers = match seen.as_str() {
-                    "" => String::new(),
-                    seen => format!("NATS/1.0\r\n{header}: {seen}\r\n\r\n"),
-                };
-                let subject = format!("$KV.b.{}", subject(key));
-                let answer = text.ask_nats(&subject, &headers, as_text(value)).await;
+            Self::Nats(line) => {
+                let answer = line.put(key, seen, as_text(value)).await;
                 let number = |after: &str| {
                     let (_, rest) = answer.split_once(after)?;
                     rest.split(|letter: char| !letter.is_ascii_digit()).next().map(str::to_owned)
                 };
-                let lost = number("wrong last sequence: ");
-                let done = lost.is_none();
-                *seen = lost.or_else(|| number("\"seq\":")).expect("a sequence");
+                let written = number("\"seq\":").filter(|_| !answer.contains("\"error\""));
+                let done = written.is_some();
+                if let Some(revision) = written.or_else(|| number("wrong last sequence: ")) {
+                    *seen = revision;
+                }
                 done
             }
             Self::Etcd(send) => {
@@ -340,11 +304,6 @@ impl Speaker {
     }
 }
 
-/// NATS separates key segments with dots.
-fn subject(key: &str) -> String {
-    key.replace('/', ".")
-}
-
 async fn ask(line: &mut Line, method: &str, key: &str, headers: &str, body: &[u8]) -> u16 {
     line.ask(method, &["/kv/", key].concat(), headers, body).await
 }
@@ -355,46 +314,6 @@ fn consul_mode(key: &str) -> &'static str {
 
 pub async fn ask_consul(line: &mut Line, method: &str, key: &str, body: &[u8]) -> u16 {
     line.ask(method, &["/v1/kv/", key].concat(), "", body).await
-}
-
-impl Text {
-    /// Reads until `parse` finds a complete response.
-    async fn until<T>(&mut self, parse: impl Fn(&[u8]) -> Option<T>) -> T {
-        loop {
-            if let Some(found) = parse(&self.answer) {
-                self.answer.clear();
-                return found;
-            }
-            let read = self.stream.read_buf(&mut self.answer).await.expect("an answer");
-            assert!(read > 0, "the server ended a connection");
-        }
-    }
-
-    /// Publishes `body` and returns the reply with its headers.
-    async fn ask_nats(&mut self, subject: &str, headers: &str, body: &str) -> String {
-        let client = self.client;
-        let size = headers.len();
-        let all = headers.len() + body.len();
-        let head = match size {
-            0 => format!("PUB {subject} i.{client} {all}"),
-            _ => format!("HPUB {subject} i.{client} {size} {all}"),
-        };
-        self.request.clear();
-        for part in [&head, "\r\n", headers, body, "\r\n"] {
-            self.request.extend_from_slice(part.as_bytes());
-        }
-        self.stream.write_all(&self.request).await.expect("the server reads");
-        self.until(|answer| {
-            let text = std::str::from_utf8(answer).expect("a text");
-            // Skip the server's keep-alive pings.
-            let text = text.strip_prefix("PING\r\n").unwrap_or(text);
-            let (head, rest) = text.split_once("\r\n")?;
-            let length = head.rsplit(' ').next()?.parse::<usize>();
-            let length = length.unwrap_or_else(|_| panic!("{text}"));
-            (rest.len() >= length + 2).then(|| rest[..length].to_owned())
-        })
-        .await
-    }
 }
 
 fn varint(value: u64) -> Vec<u8> {

@@ -2,7 +2,7 @@
 //! alternating between them.
 //!
 //! `cargo bench --bench peers` looks for the servers on the `PATH`, and reports their versions and
-//! any that are missing. `tests/long.sh bench peers` first fetches all except `nats-server`.
+//! any that are missing. `tests/long.sh bench peers` first fetches them.
 //!
 //! - `KVS_BENCH_SECONDS` (2): a round takes 0.5 to 1.5 times this, depending on its workload
 //! - `KVS_BENCH_WARM_UP` (60): minimum seconds of puts before kvs is measured
@@ -21,14 +21,14 @@
 //!
 //! Only kvs and Consul check credentials. The bare server receives the same token, and ignores it.
 //!
-//! etcd and Valkey are measured twice: with a connection for each client, and with one shared
+//! etcd, NATS and Valkey are measured twice: with a connection for each client, and with one shared
 //! connection to each member, as a single program would have. The better result counts.
 //!
 //! kvs is warmed up until every key has a full history. The other stores get a sixth of the time
 //! and at least one write per key, so they are measured with less accumulated data.
 //!
-//! kvs, etcd and Valkey (`appendfsync always`) sync every write, while NATS syncs every two minutes.
-//! Valkey and NATS run only as single nodes. The clients share the CPU with the servers.
+//! kvs, etcd, NATS (`sync_interval: always`) and Valkey (`appendfsync always`) sync every write.
+//! Valkey runs only as a single node. The clients share the CPU with the servers.
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
@@ -42,6 +42,7 @@ mod footprint;
 mod lines;
 #[path = "../load/mod.rs"]
 mod load;
+mod nats;
 mod servers;
 #[path = "../settings.rs"]
 mod settings;
@@ -166,6 +167,7 @@ async fn single_nodes(keys: u64) {
 /// These comparisons share their clusters, because filling one takes minutes.
 async fn three_nodes(keys: u64) {
     let mut servers = servers::clusters(Duration::ZERO).await;
+    servers.extend(servers::nats(3).await);
     servers.retain(|server| server.is_ours() || wanted("cluster") || wanted("strong"));
     servers.extend(servers::old_cluster().await);
     let without_consul = servers.len();

@@ -21,7 +21,7 @@ use super::support::proxy::{Addresses, Link, Proxy};
 use super::support::relay::free_port;
 use super::support::stalls::Stalls;
 use super::support::{Cluster, Node, SOON, Testbed, eventually};
-use super::{Work, chosen, delay};
+use super::{Work, chosen, delay, nats};
 
 /// The server that all others are compared with.
 pub const KVS: &str = "kvs";
@@ -114,7 +114,9 @@ impl Server {
 
     pub fn ways_to_connect(&self) -> &'static [Connections] {
         match self.protocol {
-            Protocol::Etcd | Protocol::Valkey => &[Connections::Separate, Connections::Shared],
+            Protocol::Etcd | Protocol::Nats | Protocol::Valkey => {
+                &[Connections::Separate, Connections::Shared]
+            }
             _ => &[Connections::Separate],
         }
     }
@@ -128,8 +130,10 @@ impl Server {
             Protocol::Etcd if matches!(work, Work::List(_) | Work::Documents(_)) => true,
             Protocol::Bare | Protocol::Etcd => matches!(work, Work::Get | Work::Put),
             Protocol::Valkey => matches!(work, Work::Get | Work::Put | Work::Swap),
-            // NATS emulates increments and locks with swaps.
-            Protocol::Nats => true,
+            // Its gets are not linearizable, and it has no request for a list.
+            Protocol::Nats if work == Work::Get => self.prefix.is_empty(),
+            // It emulates increments and locks with swaps.
+            Protocol::Nats => !matches!(work, Work::List(_) | Work::Documents(_)),
         }
     }
 }
@@ -151,16 +155,10 @@ pub async fn single() -> Vec<Server> {
     let authorization = all[0].authorization.clone();
     all.extend(bare.map(|bare| Server { authorization, ..bare }));
     all.extend(valkey().await);
-    all.extend(start("NATS KV", Protocol::Nats, "nats-server", |at, dir| {
-        let port = at.port().to_string();
-        (owned(&["-a", "127.0.0.1", "-p", &port, "-js", "-sd", dir]), vec![])
-    }));
+    all.extend(nats(1).await);
     all.extend(etcd(1, Duration::ZERO).await);
     ready(&all).await;
     all.retain(|server| server.is_ours() || chosen("KVS_BENCH_STORES", server.name));
-    for server in all.iter().filter(|server| server.protocol == Protocol::Nats) {
-        super::lines::make_bucket(server).await;
-    }
     all
 }
 
@@ -195,7 +193,7 @@ pub async fn consul_cluster(ours: &Server) -> Option<Server> {
 
 /// Returns the servers that can speak Consul's API, set to use it.
 pub fn in_consul_api(servers: &[Server]) -> Vec<Server> {
-    let able = servers.iter().filter(|server| server.protocol != Protocol::Etcd);
+    let able = servers.iter().filter(|it| matches!(it.protocol, Protocol::Kvs | Protocol::Consul));
     able.map(|server| Server { protocol: Protocol::Consul, ..server.clone() }).collect()
 }
 
@@ -377,6 +375,40 @@ pub async fn etcd(count: usize, delay: Duration) -> Option<Server> {
     };
     ready(std::slice::from_ref(&etcd)).await;
     Some(etcd)
+}
+
+/// Starts `count` NATS servers that sync every write, and a bucket with a replica on each.
+pub async fn nats(count: usize) -> Option<Server> {
+    let at: Vec<_> = (0..count).map(|_| (free_port(), free_port())).collect();
+    let routes: Vec<_> = at.iter().map(|(_, route)| format!("nats://{route}")).collect();
+    let server = |(n, (client, route)): (usize, &(SocketAddr, SocketAddr))| {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut config = json!({
+            "server_name": format!("n{n}"),
+            "listen": client,
+            "jetstream": { "store_dir": dir.path(), "sync_interval": "always" },
+        });
+        if count > 1 {
+            config["cluster"] = json!({ "name": "c", "listen": route, "routes": routes });
+        }
+        let file = dir.path().join("nats.json");
+        std::fs::write(&file, config.to_string()).expect("a file");
+        Some((spawn("nats-server", &[format!("--config={}", file.display())], Vec::new())?, dir))
+    };
+    let runs = at.iter().enumerate().map(server).collect::<Option<Vec<_>>>()?;
+    let server = Server {
+        name: "NATS KV",
+        protocol: Protocol::Nats,
+        addresses: at.into_iter().map(|(client, _)| client).collect(),
+        processes: runs.iter().map(|(child, _)| child.0.id()).collect(),
+        dirs: runs.iter().map(|(_, dir)| dir.path().to_owned()).collect(),
+        prefix: "",
+        authorization: None,
+        runs: Rc::new(runs),
+    };
+    ready(std::slice::from_ref(&server)).await;
+    nats::Connection::open(server.addresses[0]).await.create_bucket(count).await;
+    Some(server)
 }
 
 /// Starts three Consul servers, with the timing that its guide recommends for production.
