@@ -165,6 +165,8 @@ run_links() {
     command -v python3 >/dev/null || stop "python3 is missing"
     tests/e2e/links.py --check || return 1
     build_release || return 1
+    local -x PATH=$PATH
+    if [[ $* == *nats* ]]; then prepare_peers; fi
     tests/e2e/links.py "$release" "$@"
 }
 

@@ -1,4 +1,4 @@
-// Forwards UDP packets between two interfaces after a delay, because many kernels lack netem.
+// Forwards UDP and TCP packets between two interfaces after a delay, because many kernels lack netem.
 //
 //   delay FROM TO MICROSECONDS
 //
@@ -9,6 +9,7 @@
 #include <linux/if_packet.h>
 #include <net/if.h>
 #include <poll.h>
+#include <stdbool.h>
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -16,7 +17,7 @@
 #include <time.h>
 
 // The offsets in an Ethernet frame with an IPv4 header of the usual length.
-enum { PROTOCOL_AT = 23, CHECKSUM_AT = 40 };
+enum { PROTOCOL_AT = 23, ADDRESSES_AT = 26, PAYLOAD_AT = 34, UDP_SUM_AT = 40, TCP_SUM_AT = 50 };
 enum { FRAME_BYTES_MAX = 1514, FRAMES_MAX = 8192, BUFFER_BYTES = 16 << 20 };
 
 static struct frame {
@@ -48,6 +49,24 @@ static int open_socket(const char *interface, int protocol) {
     return opened;
 }
 
+// veth leaves checksums unfinished. Returns false if the frame is neither UDP nor TCP.
+static bool finish_checksum(struct frame *frame) {
+    unsigned char *bytes = frame->bytes;
+    if (frame->size >= UDP_SUM_AT + 2 && bytes[PROTOCOL_AT] == IPPROTO_UDP) {
+        // Zero means that there is none.
+        bytes[UDP_SUM_AT] = bytes[UDP_SUM_AT + 1] = 0;
+        return true;
+    }
+    if (frame->size < TCP_SUM_AT + 2 || bytes[PROTOCOL_AT] != IPPROTO_TCP) return false;
+    bytes[TCP_SUM_AT] = bytes[TCP_SUM_AT + 1] = 0;
+    uint32_t sum = IPPROTO_TCP + frame->size - PAYLOAD_AT;
+    for (ssize_t at = ADDRESSES_AT; at < frame->size; at++) sum += bytes[at] << (at % 2 ? 0 : 8);
+    while (sum >> 16) sum = (sum & 0xffff) + (sum >> 16);
+    bytes[TCP_SUM_AT] = ~sum >> 8;
+    bytes[TCP_SUM_AT + 1] = ~sum;
+    return true;
+}
+
 int main(int count, char **arguments) {
     if (count != 4) return 2;
     int from = open_socket(arguments[1], ETH_P_IP), to = open_socket(arguments[2], 0);
@@ -60,9 +79,7 @@ int main(int count, char **arguments) {
             struct frame *frame = &frames[received % FRAMES_MAX];
             frame->size = recv(from, frame->bytes, FRAME_BYTES_MAX, 0);
             if (frame->size < 0) break;
-            if (frame->size < CHECKSUM_AT + 2 || frame->bytes[PROTOCOL_AT] != IPPROTO_UDP) continue;
-            // veth leaves checksums unfinished, and zero means that there is none.
-            frame->bytes[CHECKSUM_AT] = frame->bytes[CHECKSUM_AT + 1] = 0;
+            if (!finish_checksum(frame)) continue;
             frame->due = microseconds() + delay;
             received++;
         }

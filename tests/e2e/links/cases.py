@@ -15,6 +15,7 @@ from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+from . import nats
 from .network import Unavailable
 from .nodes import (
     CONNECTED,
@@ -427,11 +428,18 @@ def heal(cluster):
 # --- small writes beside large values -------------------------------------------------------------
 
 
+def lag(cluster, writer, data, **options):
+    """Returns the seconds from the start of a write until every node has it."""
+    began = time.monotonic()
+    cluster.spread(writer.write(data), **options)
+    return time.monotonic() - began
+
+
 def lags_meanwhile(cluster, writer, size, is_over):
     """Writes one value after another until `is_over()`. Returns how long each took to spread."""
     lags = []
     while not lags or not is_over():
-        lags.append(cluster.spread(writer.write(values(f"meanwhile/{size}/{len(lags)}", 1, size))))
+        lags.append(lag(cluster, writer, values(f"meanwhile/{size}/{len(lags)}", 1, size)))
         time.sleep(2)
     return lags
 
@@ -440,8 +448,8 @@ def lags_meanwhile(cluster, writer, size, is_over):
 @case("large-backlog-up", 70, upload=True, count=25, size=200_000)
 @case("large-value-down", 70, upload=False, count=1, size=5_000_000)
 @case("large-value-up", 70, upload=True, count=1, size=5_000_000)
-def site_backlog(cluster, upload, count, size):
-    hub, site = slow_site(cluster, kbit=1000, **WAN)
+def site_backlog(cluster, upload, count, size, start=slow_site):
+    hub, site = start(cluster, kbit=1000, **WAN)
     writer, reader = (site, hub) if upload else (hub, site)
     backlog = writer.write(values("backlog", count, size))
     lags = lags_meanwhile(cluster, writer, 20_000, lambda: reader.has(backlog))
@@ -464,11 +472,10 @@ def site_with_full_lanes(cluster, upload):
 
 @case("large-fast-down", 15, alone=True, upload=False)
 @case("large-fast-up", 15, alone=True, upload=True)
-def fast_site(cluster, upload):
-    hub, site = slow_site(cluster, kbit=50_000, **WAN)
-    data, began = values("large", 40, 500_000), time.monotonic()
-    cluster.spread((site if upload else hub).write(data))
-    yield at_most("a site at 50 Mbit/s: 40 x 500 kB", time.monotonic() - began, 8, "s")
+def fast_site(cluster, upload, start=slow_site):
+    hub, site = start(cluster, kbit=50_000, **WAN)
+    seconds = lag(cluster, site if upload else hub, values("large", 40, 500_000))
+    yield at_most("a site at 50 Mbit/s: 40 x 500 kB", seconds, 8, "s")
 
 
 @case("large-apply", 20)
@@ -524,24 +531,24 @@ def member_backlog(cluster):
     yield at_most("that backlog (ideal: 24 s)", time.monotonic() - began, 40, "s")
 
 
-def stream(cluster, percent, seconds):
+def stream(cluster, percent, seconds, start):
     """Returns the lags of a stream of 200 kB values, and those of 20 kB values meanwhile."""
-    writer = distant_members(cluster, 1000)
+    writer = start(cluster, kbit=1000)
     began = time.monotonic()
     interval = 200_000 * 8 / 1e6 * 100 / percent
     with ThreadPoolExecutor(100) as pool:
         end, large = began + seconds, []
         small = pool.submit(lags_meanwhile, cluster, writer, 20_000, lambda: time.monotonic() > end)
         while time.monotonic() < end:
-            data = writer.write(values(f"stream/{len(large)}", 1, 200_000))
-            large.append(pool.submit(cluster.spread, data, limit=240))
+            data = values(f"stream/{len(large)}", 1, 200_000)
+            large.append(pool.submit(lag, cluster, writer, data, limit=240))
             sleep_until(began + len(large) * interval)
-    return [lag.result() for lag in large], small.result()
+    return [future.result() for future in large], small.result()
 
 
 @case("large-stream-45", 110)
-def light_stream(cluster):
-    large, small = stream(cluster, 45, 90)
+def light_stream(cluster, start=distant_members):
+    large, small = stream(cluster, 45, 90, start)
     what = "3 members at 1 Mbit/s: values of 200 kB at 45 % of that, median"
     yield at_most(what, statistics.median(large), 6, "s")
     yield at_most("20 kB meanwhile, at worst", max(small), 5, "s")
@@ -549,7 +556,7 @@ def light_stream(cluster):
 
 @case("large-stream-70", 210)
 def heavy_stream(cluster):
-    large, _ = stream(cluster, 70, 180)
+    large, _ = stream(cluster, 70, 180, distant_members)
     third = len(large) // 3
     middle, last = statistics.median(large[third:-third]), statistics.median(large[-third:])
     # The lag wanders, but if the writer sent every value twice, it would pass a minute by now.
@@ -589,6 +596,27 @@ def fast_members(cluster):
     what = "LAN of 3: 1,000 x 100 kB, relative to the previous release, median of 5"
     # The first turn warms both clusters up.
     yield at_most(what, statistics.median(ratios[1:]), 1.3, "times")
+
+
+# --- the same with NATS ---------------------------------------------------------------------------
+
+
+@case("nats-backlog-down", 70, like=site_backlog, upload=False, count=25, size=200_000)
+@case("nats-backlog-up", 70, like=site_backlog, upload=True, count=25, size=200_000)
+@case("nats-fast-down", 15, alone=True, like=fast_site, upload=False)
+@case("nats-fast-up", 15, alone=True, like=fast_site, upload=True)
+def nats_leaf(cluster, like, upload, **options):
+    start = partial(nats.slow_leaf, upload=upload)
+    return map(without_target, like(cluster, upload, start=start, **options))
+
+
+@case("nats-stream-45", 110)
+def nats_cluster(cluster):
+    return map(without_target, light_stream(cluster, partial(nats.distant_servers, **WAN_MEMBER)))
+
+
+def without_target(row):
+    return row._replace(target="", verdict="")
 
 
 # --- hubs -----------------------------------------------------------------------------------------

@@ -175,7 +175,7 @@ class Host(Namespace):
             self.router.run(f"tc qdisc replace dev {interface} root {bucket}")
 
     def delay(self, round_trip, program):
-        """Delays UDP on a slow link without NAT. `program` is a build of tests/support/delay.c."""
+        """Delays UDP and TCP on a slow link without NAT. `program` is a build of tests/support/delay.c."""
         self.router.sysctl("ipv4/ip_forward", "0")
         for way in [["eth0", "lan"], ["lan", "eth0"]]:
             command = [program, *way, str(int(round_trip / 2 * 1e6))]
