@@ -177,6 +177,7 @@ case $("$old" --version) in
     'kvs 0.1.0'*) version=0.1.0 commit=1f5a30a6 ;;
     'kvs 0.2.0'*) version=0.2.0 commit=11a838cd ;;
     'kvs 0.3.0'*) version=0.3.0 commit=a2f7a952 ;;
+    'kvs 0.4.0'*) version=0.4.0 commit=d8730e4a ;;
     *) fail "--old must be the binary of an earlier release" ;;
 esac
 git clone --quiet . "$work/source" && git -C "$work/source" checkout --quiet "$commit"
