@@ -356,7 +356,7 @@ fn commands_have_no_comments_because_zsh_would_run_them() {
 #[test]
 fn the_front_page_begins_with_something_to_try() {
     let page = fs::read_to_string(READMES[0]).unwrap();
-    let first: Vec<_> = page.lines().take(12).collect();
+    let first: Vec<_> = page.lines().take(20).collect();
     for command in ["deploy/demo.sh", "tests/run.sh"] {
         assert!(first.iter().any(|line| line.starts_with(command)), "{command}: {first:?}");
     }

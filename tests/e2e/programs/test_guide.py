@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from callers import Program, SlowClock
 from faults import Proxy
-from projects import GUIDE
+from projects import GUIDE, ROOT
 from rig import ENVIRONMENT, PATIENCE, Cluster, binary, eventually, free_port, request
 
 
@@ -36,6 +36,15 @@ def test_a_program_connects_with_tls_and_a_token(project):
         source.write_text(source.read_text().replace("https://n1:8080", node.url))
         program = Program([node], project["connect"], KVS_URL="", KVS_CA="", KVS_TOKEN="")
         assert program.finish() == ["hello"]
+
+
+@written_in("python")
+def test_the_program_on_the_front_page_swaps(project, node):
+    [source] = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(), re.S)
+    (project.home / "front.py").write_text(source)
+    node.put("/kv/app/stage", "blue")
+    assert Program([node], project["front"]).finish() == ["True"]
+    assert node.get("/kv/app/stage").body == b"red"
 
 
 @written_in("python")
