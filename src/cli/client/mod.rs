@@ -77,17 +77,17 @@ impl Client {
         request: NodeRequest,
         timeout: Duration,
     ) -> Result<Response> {
-        let sent = self.nodes.send(self.with_timeouts(request, timeout)).await;
+        let sent = self.nodes.send(self.with_retry_policy(request, timeout)).await;
         sent.map_err(|failure| self.explain_failure(*failure))
     }
 
     /// Sends a request and returns the whole response body.
     pub(crate) async fn fetch(&self, request: NodeRequest, timeout: Duration) -> Result<Vec<u8>> {
-        let fetched = self.nodes.fetch(self.with_timeouts(request, timeout)).await;
+        let fetched = self.nodes.fetch(self.with_retry_policy(request, timeout)).await;
         fetched.map_err(|failure| self.explain_failure(*failure))
     }
 
-    fn with_timeouts(&self, request: NodeRequest, timeout: Duration) -> NodeRequest {
+    fn with_retry_policy(&self, request: NodeRequest, timeout: Duration) -> NodeRequest {
         let request = request.timeout(timeout).pinned_if(self.is_pinned);
         if self.waits { request } else { request.retry_for(Duration::ZERO) }
     }

@@ -182,7 +182,7 @@ struct Follower<'a> {
 struct Running {
     files: Files,
     /// From when they were last compared with the manifest.
-    fingerprint: Option<blake3::Hash>,
+    metadata_hash: Option<blake3::Hash>,
     /// Whether they have been copied to the draft.
     is_copied: bool,
 }
@@ -482,8 +482,8 @@ impl<'a> Follower<'a> {
             report.warning.clone_from(&warning);
         }
 
-        let fingerprint = self.versions.fingerprint(&running.files);
-        if running.fingerprint.replace(fingerprint) == Some(fingerprint) {
+        let metadata_hash = self.versions.metadata_hash(&running.files);
+        if running.metadata_hash.replace(metadata_hash) == Some(metadata_hash) {
             return;
         }
         let edited = first_altered(&current, &running.files).map(Key::to_string);
@@ -575,7 +575,7 @@ impl<'a> Follower<'a> {
             None => self.versions.forget_attempt(),
         }
         self.running =
-            error.is_none().then_some(Running { files, fingerprint: None, is_copied: false });
+            error.is_none().then_some(Running { files, metadata_hash: None, is_copied: false });
         // A full disk or a stopped program may recover. But if only the new files fail to reload,
         // each further try would disturb a program that works.
         let pause =

@@ -159,7 +159,7 @@ impl Versions {
     }
 
     /// Sums up the metadata of the current `files`. That is cheap, and changes when any of them does.
-    pub(super) fn fingerprint(&self, files: &Files) -> blake3::Hash {
+    pub(super) fn metadata_hash(&self, files: &Files) -> blake3::Hash {
         let mut hasher = blake3::Hasher::new();
         for name in files.keys() {
             let found = self.root.join(CURRENT).join(name.as_str()).symlink_metadata();

@@ -52,11 +52,11 @@ pub(crate) use shared::access::{Caller, ClientConnection, Right, Rights};
 pub use shared::access::{
     Claims, PublicKeys, SigningKey, TokenError, TokenScope, read_token, sign_token,
 };
+pub(crate) use shared::authenticator::Authenticator;
 use shared::commit::SwapQueues;
 pub use shared::commit::{QuorumReader, StoreReader};
 pub(crate) use shared::error::{Error, Extra, FailedCondition};
 use shared::forwarded::SiteLimits;
-pub(crate) use shared::gate::Gate;
 pub use shared::handles::{BackupState, Handles, LeaveRequest};
 use shared::memory::RequestMemory;
 pub(crate) use shared::memory::{BodyPermit, Reserved, compute, json_body_bytes};
@@ -156,8 +156,8 @@ impl Ops {
         &self.node.metrics
     }
 
-    pub(crate) fn gate(&self) -> Gate<'_> {
-        Gate::new(self)
+    pub(crate) fn authenticator(&self) -> Authenticator<'_> {
+        Authenticator::new(self)
     }
 
     pub(crate) fn memory(&self) -> &RequestMemory {

@@ -51,15 +51,15 @@ pub(in crate::http) fn authenticate_with(
     find_token: fn(&Parts) -> Result<Option<&str>, Error>,
 ) -> Result<Caller, Error> {
     // Without authentication, the token may be meant for a proxy.
-    let token = if ops.gate().requires_tokens() { find_token(parts)? } else { None };
+    let token = if ops.authenticator().requires_tokens() { find_token(parts)? } else { None };
     let author = author(ops, parts);
     if let Some(Forwarder { caller, .. }) = parts.extensions.get() {
-        return Ok(ops.gate().with_author(caller.clone(), author));
+        return Ok(ops.authenticator().with_author(caller.clone(), author));
     }
     let connection = parts.extensions.get().map(ConnectionInfo::connection);
     let is_on_socket = || parts.extensions.get::<OnSocket>().is_some();
     let is_admin = token.is_none() && is_on_socket();
-    let caller = ops.gate().authenticate(token, is_admin, author, connection)?;
+    let caller = ops.authenticator().authenticate(token, is_admin, author, connection)?;
     if let Some(CallerSlot(slot)) = parts.extensions.get() {
         slot.get_or_init(|| caller.clone());
     }
@@ -77,7 +77,7 @@ impl FromRequestParts<Arc<Ops>> for Anyone {
     type Rejection = Error;
 
     async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
-        ops.gate().admit_anonymous(author(ops, parts).address)?;
+        ops.authenticator().admit_anonymous(author(ops, parts).address)?;
         Ok(Self)
     }
 }

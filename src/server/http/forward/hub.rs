@@ -67,7 +67,7 @@ async fn serve_forwarded(ops: Arc<Ops>, router: Router, forwarded: Forwarded) ->
     let uri: Uri = target.parse().ok()?;
     let left = ended.child_token();
     let admitted = if ForwardKind::of(&method, &uri).is_some() && body_bytes <= BODY_BYTES_MAX {
-        ops.gate().admit_forwarded(site, rights, body_bytes, left.clone())
+        ops.authenticator().admit_forwarded(site, rights, body_bytes, left.clone())
     } else {
         Err(Error::fixed(Code::OutOfScope, "a hub only runs requests for strong keys and sessions"))
     };

@@ -50,12 +50,13 @@ impl Observer {
         let matched = request.extensions.get::<MatchedPath>();
         let route = matched.and_then(|matched| label_index(matched.as_str()));
         let mut sender = None;
-        if ops.gate().is_audited() {
+        if ops.authenticator().is_audited() {
             request.extensions.insert(RouteName(route_label(route)));
             let token = sent_token(request).map(str::to_owned);
             sender = Some(Box::new((author(ops, request), token)));
         }
-        let needs_path = ops.gate().is_audited() || tracing::enabled!(tracing::Level::DEBUG);
+        let needs_path =
+            ops.authenticator().is_audited() || tracing::enabled!(tracing::Level::DEBUG);
         Observation {
             began: ops.clock().instant(),
             id: request_id(&request.headers, ops.clock()),
@@ -75,7 +76,7 @@ impl Observer {
                 tracing::error!(?id, %method, route, status, cause, "request failed");
             }
             if let Some((author, token)) = sender.map(|sender| *sender) {
-                self.ops.gate().audit_denial(error, token.as_deref(), author, &path);
+                self.ops.authenticator().audit_denial(error, token.as_deref(), author, &path);
             }
         }
         let took = self.ops.clock().instant() - began;

@@ -540,7 +540,7 @@ fn limited(node: &Fixture, tries: usize, address: &str, token: &str) -> usize {
     let token = Some(token).filter(|token| !token.is_empty());
     let is_limited = |_: &usize| {
         let author = Author { address: address.parse().ok(), ..Author::default() };
-        let error = node.ops.gate().authenticate(token, false, author, None).err();
+        let error = node.ops.authenticator().authenticate(token, false, author, None).err();
         error.is_some_and(|error| error.code == Code::RateLimited)
     };
     (0..tries).filter(is_limited).count()
@@ -580,7 +580,8 @@ fn invalid_tokens_are_throttled_by_address() {
     let held_up = limited(&node, 800, "192.0.2.1", &wrong);
     assert!((600..800).contains(&held_up), "one in eight is checked: {held_up}");
     let author = Author { address: "192.0.2.1".parse().ok(), ..Author::default() };
-    let refusal = || node.ops.gate().authenticate(Some(&wrong), false, author.clone(), None).err();
+    let refusal =
+        || node.ops.authenticator().authenticate(Some(&wrong), false, author.clone(), None).err();
     assert!(std::iter::from_fn(refusal).take(20).any(|it| it.detail.contains("invalid tokens")));
     assert_eq!(limited(&node, 100, "192.0.2.1", &known), 0, "already cached");
     assert!(limited(&node, 800, "192.0.2.1", &new) < 800, "new token in a flood");

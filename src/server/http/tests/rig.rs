@@ -117,7 +117,7 @@ pub(crate) fn hub() -> Arc<Ops> {
 
 /// Returns a caller of a node without authentication.
 pub(crate) fn caller(ops: &Ops) -> Caller {
-    ops.gate().authenticate(None, false, Author::default(), None).unwrap()
+    ops.authenticator().authenticate(None, false, Author::default(), None).unwrap()
 }
 
 /// Sends a request. Panics if the endpoint returns an error that it does not declare.

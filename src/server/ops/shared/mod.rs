@@ -1,6 +1,7 @@
 //! The machinery that the operations share. Nothing here is a request that a client can make.
 //!
-//! - Callers: `gate` turns a token into a `Caller`, and `access` has its rights and rate limits.
+//! - Callers: `authenticator` turns a token into a `Caller`, and `access` has its rights and rate
+//!   limits.
 //! - Writes: every one ends in `commit`, and `detached` lets it outlive its client.
 //! - Reads: `range` reads a whole prefix, and `waiting` repeats a read until something changes.
 //! - Limits: `memory`, `waiting` and `forwarded` (a hub's limits for each site) use `budget`.
@@ -9,12 +10,12 @@
 //! - `handles` leads to the rest of the node, and `error` says why an operation has failed.
 
 pub(super) mod access;
+pub(super) mod authenticator;
 pub(super) mod budget;
 pub(super) mod commit;
 pub(super) mod detached;
 pub(super) mod error;
 pub(super) mod forwarded;
-pub(super) mod gate;
 pub(super) mod handles;
 pub(super) mod memory;
 pub(super) mod range;

@@ -22,7 +22,8 @@ pub(crate) trait ClientConnection: Send + Sync {
     fn closed(&self) -> BoxFuture<'_, ()>;
 }
 
-/// The authenticated sender of a request. Only the [`Gate`](crate::ops::Gate) can create one, and
+/// The authenticated sender of a request. Only the
+/// [`Authenticator`](crate::ops::Authenticator) can create one, and
 /// every operation needs one.
 #[derive(Clone)]
 #[expect(clippy::struct_excessive_bools, reason = "each is a right of its own")]

@@ -60,7 +60,7 @@ impl Commit<Answer> for AnsweredTxn {
         let (Self(txn, earlier), wait) = (self, on.wait);
         async move {
             let (done, permit) = match wait {
-                Some(wait) => (runner.run_waiting(&txn, wait).await?, None),
+                Some(wait) => (runner.run_once_compares_hold(&txn, wait).await?, None),
                 None => runner.run_reserved(&txn).await?,
             };
             if !executed_branch(&txn, &done).iter().any(|it| matches!(it, Operation::Write(..))) {
@@ -116,7 +116,7 @@ impl Runner {
         Ok(done.ok_or(WriteError::ContentTooLarge)?)
     }
 
-    async fn run_waiting(&self, txn: &Txn, wait: Wait) -> Result<TxnDone, Error> {
+    async fn run_once_compares_hold(&self, txn: &Txn, wait: Wait) -> Result<TxnDone, Error> {
         let txn = Txn { content_bytes_max: WAITING_CONTENT_BYTES, ..txn.clone() };
         match self.run(txn, Some(wait)).await {
             Err(QuorumError::Rejected(WriteError::ContentTooLarge)) => Err(Error::bad(

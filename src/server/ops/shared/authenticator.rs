@@ -16,11 +16,11 @@ const AUDITED_PATH_CHARS_MAX: usize = 256;
 
 /// Identifies the senders of requests, and records those that are denied access.
 #[derive(Clone, Copy)]
-pub(crate) struct Gate<'a> {
+pub(crate) struct Authenticator<'a> {
     ops: &'a Ops,
 }
 
-impl<'a> Gate<'a> {
+impl<'a> Authenticator<'a> {
     pub(crate) fn new(ops: &'a Ops) -> Self {
         Self { ops }
     }
