@@ -113,7 +113,7 @@ metrics! {
     gossip_keys: Gauge,
     /// Members by state, including this node.
     members: Family<OneLabel, Gauge>,
-    /// Frame bytes by direction and stream (hello, push, session, system, quorum, forward).
+    /// Frame bytes by direction and by kind of stream, such as push, offer, session or quorum.
     peer_bytes: Family<TwoLabels, Counter>,
     /// Peers and streams rejected, by reason: tls, cluster, name, malformed, oversized, timeout.
     peer_refused: Family<OneLabel, Counter>,
