@@ -201,9 +201,11 @@ fn a_member_that_is_catching_up_serves_only_what_the_quorum_decides() {
 #[test]
 fn a_member_that_stops_in_good_order_delivers_its_last_write() {
     with_cluster(async |run| {
-        let rate = Some(Rate::kbit(1_000, SECOND));
-        run.world.network().relocate(0, Location { rate, ..Location::default() });
-        let value: String = (0..40_000).map(|_| run.rng.random_range('0'..='z')).collect();
+        // The value must need more round trips than the rest of the stop. On a slow link, the voter's
+        // last messages would queue behind it, and so wait for it by accident.
+        let distance = Duration::from_millis(50);
+        run.world.network().relocate(0, Location { distance, ..Location::default() });
+        let value: String = (0..100_000).map(|_| run.rng.random_range('0'..='z')).collect();
         run.demand(0, "PUT", KEY, &value).await;
         run.stop(0).await;
         assert!(run.demand(1, "GET", KEY, "").await == value, "the write has stayed behind");
