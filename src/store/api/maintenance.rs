@@ -253,7 +253,7 @@ impl Maintenance {
 
     pub(crate) async fn save_tree(&self) -> Result<(), WriteError> {
         let job = self.store.run(None, |batch| {
-            batch.save_spans();
+            batch.save_merkle_spans();
             Ok(())
         });
         job.await

@@ -267,7 +267,7 @@ impl<'a> WriteBatch<'a> {
     }
 
     /// Saves the next missing parts of the Merkle tree.
-    pub(crate) fn save_spans(&mut self) {
+    pub(crate) fn save_merkle_spans(&mut self) {
         let tree = self.shared.tree();
         self.pending.spans.save_spans(&tree, &mut self.shared.saved_tree.lock(), &mut self.overlay);
     }

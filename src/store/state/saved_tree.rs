@@ -290,7 +290,7 @@ mod tests {
                         batch.remove(&key, &stored);
                     }
                     if saves {
-                        batch.save_spans();
+                        batch.save_merkle_spans();
                     }
                     Ok(())
                 });

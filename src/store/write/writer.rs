@@ -161,7 +161,7 @@ impl Writer {
         let until = self.shared.clock.instant() + SAVE_TIME_MAX;
         while self.shared.should_save_tree(0) && self.shared.clock.instant() < until {
             let committed = self.commit(Job::Run(Box::new(|batch| {
-                batch.ok()?.save_spans();
+                batch.ok()?.save_merkle_spans();
                 None
             })));
             if committed.is_err() || self.publish(committed).is_err() {

@@ -128,7 +128,7 @@ impl Store {
     }
 
     /// Returns up to `limit` revisions of `key`, newest first. Values larger than
-    /// `content_bytes_max` are omitted.
+    /// `value_bytes_max` are omitted.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
@@ -136,10 +136,10 @@ impl Store {
         &self,
         key: &Key,
         limit: usize,
-        content_bytes_max: u64,
+        value_bytes_max: u64,
     ) -> Result<Vec<Revision>, StorageError> {
         let key = key.clone();
-        let is_small = move |stored: &Stored| stored.header.content.size() <= content_bytes_max;
+        let is_small = move |stored: &Stored| stored.header.content.size() <= value_bytes_max;
         self.blocking(move |store| store.shared.history(&key, limit, is_small)).await
     }
 

@@ -77,9 +77,9 @@ impl StoreReader {
         &self,
         key: &Key,
         limit: usize,
-        content_bytes_max: u64,
+        value_bytes_max: u64,
     ) -> Read<Vec<Revision>> {
-        self.0.history(key, limit, content_bytes_max).await
+        self.0.history(key, limit, value_bytes_max).await
     }
 
     pub(in crate::ops) async fn revision(&self, key: &Key, uuid: Uuid) -> Read<Option<Revision>> {
