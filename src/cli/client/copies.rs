@@ -15,6 +15,7 @@ use kvs_core::model::duration;
 
 /// The `Kvs-Seen` token that stands for no write.
 const NO_WRITE: &str = "AA";
+const TOO_FEW_COPIES: &str = "too_few_copies";
 
 #[derive(Clone, Copy, Debug, Default, Args)]
 pub(crate) struct CopiesOption {
@@ -43,13 +44,15 @@ impl Client {
             ));
         }
         // The write goes to the node that answers here, and only the first node remembers its uuid.
-        let check = NodeRequest::get(&format!("/copies?min={min}")).pinned_if(uuid.is_some());
-        match self.send(check.header(KVS_SEEN, NO_WRITE)).await {
-            Ok(_) => Ok(Self { copies: option, ..self.clone() }),
+        let check = NodeRequest::get(&format!("/copies?min={min}&wait=1ms"));
+        match self.send(check.pinned_if(uuid.is_some()).header(KVS_SEEN, NO_WRITE)).await {
             Err(error) if error.code() == "no_such_route" => Err(CliError::usage(
                 "nothing was written, because --copies needs a node that runs kvs 0.5.0 or later",
             )),
-            Err(error) => Err(error.context(|why| format!("nothing was written: {why}"))),
+            Err(error) if error.code() != TOO_FEW_COPIES => {
+                Err(error.context(|why| format!("nothing was written: {why}")))
+            }
+            _ => Ok(Self { copies: option, ..self.clone() }),
         }
     }
 
@@ -63,14 +66,16 @@ impl Client {
         };
         let wait = copies_wait.map(duration::format).unwrap_or_default();
         let path = format!("/copies?min={min}&wait={wait}");
-        let request = NodeRequest::for_this_node(Method::GET, &path).header(KVS_SEEN, seen);
+        let request = NodeRequest::for_this_node(Method::GET, &path).header(KVS_SEEN, &seen);
         let timeout = RESPONSE_TIMEOUT + copies_wait.unwrap_or_default();
         let copied = self.fetch(request, timeout).await.map(drop).map_err(|error| {
-            let error = match error.code() {
-                "too_few_copies" => error,
-                _ => error
-                    .context(|why| format!("the write stands, but its copies are unknown: {why}")),
+            let lead = match error.code() {
+                TOO_FEW_COPIES => "",
+                _ => "the write stands, but its copies are unknown: ",
             };
+            let again =
+                format!("GET {}/copies?min={min} with the header Kvs-Seen: {seen}", self.url());
+            let error = error.context(|why| format!("{lead}{why}\nto ask again, send {again}"));
             CliError::TooFewCopies(Box::new(error))
         });
         Ok((body, copied))

@@ -38,7 +38,8 @@ impl Ops {
         // A node that is starting may not know the members yet.
         self.check_serving()?;
         self.check_reachable(min)?;
-        if self.count_copies(writes) < min {
+        let mut copies = self.count_copies(writes);
+        if copies < min {
             let _place = self.reserve_wait(caller, 0)?;
             let sessions = async {
                 match &self.node.site {
@@ -46,17 +47,16 @@ impl Ops {
                     _ => pending().await,
                 }
             };
-            tokio::select! {
+            let counted = tokio::select! {
                 biased;
-                _ = timeout(wait, self.until_copied(writes, min)) => self.recheck(caller)?,
+                counted = timeout(wait, self.until_copied(writes, min)) => counted,
                 why = self.await_abort(caller) => return Err(why),
                 never = sessions => match never {},
-            }
+            };
+            self.recheck(caller)?;
+            copies = counted.unwrap_or_else(|_| self.count_copies(writes));
         }
-        match self.count_copies(writes) {
-            copies if copies >= min => Ok(copies),
-            copies => Err(too_few_copies(copies, min)),
-        }
+        if copies < min { Err(too_few_copies(copies, min)) } else { Ok(copies) }
     }
 
     fn check_reachable(&self, min: usize) -> Result<(), Error> {
@@ -70,7 +70,7 @@ impl Ops {
         Ok(())
     }
 
-    async fn until_copied(&self, writes: &Seen, min: usize) {
+    async fn until_copied(&self, writes: &Seen, min: usize) -> usize {
         let began = self.clock().instant();
         loop {
             // This comes before the count, so that it misses no confirmation.
@@ -78,8 +78,9 @@ impl Ops {
                 Some(site) => site.next_confirmation(),
                 None => self.store().next_confirmation(),
             };
-            if self.count_copies(writes) >= min {
-                return;
+            let copies = self.count_copies(writes);
+            if copies >= min {
+                return copies;
             }
             if self.clock().instant() - began < PROMPT {
                 let _ = timeout(PROMPT, confirmation).await;
@@ -90,11 +91,17 @@ impl Ops {
     }
 
     fn count_copies(&self, writes: &Seen) -> usize {
+        // A delete that is repeated after a restart finds nothing, so its token names no write. But
+        // the first delete may still be only on this disk.
+        let runs = match writes.runs() {
+            [] => &self.store().writes_before_start(),
+            runs => runs,
+        };
         let others = if let Some(site) = &self.node.site {
-            usize::from(site.is_confirmed_by_hub(writes.runs()))
+            usize::from(site.is_confirmed_by_hub(runs))
         } else {
             let peers = self.current_peers().into_iter();
-            peers.filter(|peer| self.store().is_confirmed_by(*peer, writes.runs())).count()
+            peers.filter(|peer| self.store().is_confirmed_by(*peer, runs)).count()
         };
         usize::from(self.has_seen(writes)) + others
     }

@@ -62,6 +62,12 @@ async fn members_confirm_every_kind_of_write_without_a_routine_session() {
 
     third.kill();
     write_all(first, &["--copies", "3", "--copies-wait", "10ms"], 4);
+    // The error says how to ask again.
+    let short = on(first, &["put", "c", "x", "--copies", "3", "--copies-wait", "10ms"]).expect(4);
+    assert!(short.err.contains(&format!("GET {}/copies?min=3", first.url())), "{}", short.err);
+    let seen = [("kvs-seen", short.err.split_once("Kvs-Seen: ").unwrap().1.trim())];
+    first.client.send(Method::GET, "/copies?wait=1m", &seen, "").await.expect(200);
+    first.client.send(Method::GET, "/copies?min=3&wait=10ms", &seen, "").await.expect(504);
     let written = first.client.put("/kv/b", "x").await.expect(201);
     let seen = [("kvs-seen", written.header("kvs-seen").unwrap())];
     let copies = async |node: &Node, query: &str| {
@@ -112,6 +118,40 @@ async fn a_till_with_a_narrow_token_waits_for_the_hub() {
     link.set_open(true);
     sell("first", &["--uuid", uuid, "--copies-wait", "2m"]).expect(0);
     assert_eq!(hub.client.get("/kv/a/sale").await.text(), "second");
+}
+
+/// The second delete finds nothing, and its process has not written anything.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_delete_that_is_repeated_after_a_restart_waits_for_the_first() {
+    let testbed = Testbed::clustered();
+    let mut hub = testbed.node("n1", &[]).await;
+    let address = hub.peer.unwrap().to_string();
+    let shop = site::start(&hub, "shop", &["--write", "b", "--hub", &address]).await;
+    let member = testbed.node("n2", &[&hub]).await;
+    member.serves().await;
+    let delete = |node: &Node, prefix: &str, wait: &str| {
+        on(node, &["del", "--prefix", prefix, "--copies", "2", "--copies-wait", wait])
+    };
+    for (node, key) in [(&member, "a/1"), (&shop, "b/1")] {
+        on(node, &["put", key, "x", "--copies", "2", "--copies-wait", "1m"]).expect(0);
+    }
+    hub.kill();
+    let mut restarted = Vec::new();
+    for (node, prefix) in [(member, "a"), (shop, "b")] {
+        delete(&node, prefix, "10ms").expect(4);
+        let node = node.kill_and_restart().await;
+        node.serves().await;
+        delete(&node, prefix, "10ms").expect(4);
+        restarted.push((node, prefix));
+    }
+    let hub = hub.kill_and_restart().await;
+    for (node, prefix) in &restarted {
+        delete(node, prefix, "2m").expect(0);
+    }
+    hub.serves().await;
+    for key in ["a/1", "b/1"] {
+        hub.client.get(&format!("/kv/{key}")).await.expect(404);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

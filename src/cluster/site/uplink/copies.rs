@@ -10,10 +10,13 @@ use tokio::sync::futures::Notified;
 use tokio::time::sleep;
 
 use super::Site;
+use crate::pacing::Backoff;
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 
-/// The pause between the sessions that a waiting client asks for.
-const SESSION_PAUSE: Duration = Duration::from_secs(1);
+/// The bounds on the pause before each session that a waiting client asks for. On most links, the
+/// hub has answered an ordinary push before the first pause is over.
+const SESSION_PAUSE_MIN: Duration = Duration::from_millis(250);
+const SESSION_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 impl Site {
     /// Whether the current or last hub is known to have stored all these writes, or their successors.
@@ -29,8 +32,9 @@ impl Site {
 
     /// Keeps asking for sessions. Only a session confirms a write that was replaced before it left.
     pub async fn keep_syncing(&self) -> Infallible {
+        let mut backoff = Backoff::default();
         loop {
-            sleep(SESSION_PAUSE).await;
+            sleep(backoff.next(SESSION_PAUSE_MIN, SESSION_PAUSE_MAX)).await;
             let _ = self.sync().await;
         }
     }

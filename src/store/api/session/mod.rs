@@ -224,6 +224,14 @@ impl SyncSessions<'_> {
         self.store.shared.causal_state.lock().stamps.last.map(Run::up_to)
     }
 
+    /// The writes from this data directory that earlier processes have made. A site only lists those
+    /// that it has yet to send.
+    pub fn writes_before_start(self) -> CausalContext {
+        let mut written = self.local_writes_in(&self.context());
+        written.remove(&self.writes_so_far().into_iter().collect());
+        written
+    }
+
     /// Whether the node has ever served its cluster from this data directory.
     pub fn is_bootstrapped(self) -> bool {
         self.store.shared.sync.is_bootstrapped.load(Ordering::Relaxed)

@@ -201,6 +201,10 @@ impl StoreReader {
         self.0.sessions().unseen(peer)
     }
 
+    pub(in crate::ops) fn writes_before_start(&self) -> Vec<Run> {
+        self.0.sessions().writes_before_start().runs().collect()
+    }
+
     pub(in crate::ops) fn is_confirmed_by(&self, peer: NodeId, writes: &[Run]) -> bool {
         self.0.sessions().is_confirmed_by(peer, writes)
     }
