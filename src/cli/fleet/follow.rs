@@ -40,7 +40,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(20);
 const USE_A_COPY: &str = "have the reload give your program a copy of the files in another \
                           directory, or pass --trust-writers if that user may run any command as the \
                           follower's user";
-const NO_FILES: &str = "the follower has not installed any files yet";
+const NO_FILES: &str = "the follower has not installed these files yet";
 const INTERRUPTED: &str = "the follower was killed during the check or the reload; make sure that \
                            these commands neither stop the follower nor reboot the machine";
 
@@ -93,7 +93,7 @@ pub(crate) struct Follow {
     /// Kill a command after this long, and count it as failed
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
     timeout: Duration,
-    /// Write the follower's status to this key as well
+    /// Write the follower's status for PREFIX to this key as well
     #[arg(long, value_name = "KEY", value_parser = Key::parse)]
     report: Option<Key>,
     /// Update once and exit. The exit status is 0 only if the version that the node has is now in
@@ -211,7 +211,11 @@ pub(crate) async fn follow(
     let versions =
         Versions::open(&args.dir, args.trust())?.ok_or_else(|| in_use_error(&args.dir))?;
     let mut follower = Follower::start(args, client, versions, out).await;
-    follower.update(out).await?;
+    if let Err(error) = follower.update(out).await {
+        // One layer may have to say that the other holds it up.
+        let _ = follower.send_reports().await;
+        return Err(error);
+    }
     follower.check_files();
     match follower.send_reports().await {
         Err(error) if error.code() == "cannot_report" => notice(&error.to_string()),
@@ -318,8 +322,13 @@ impl<'a> Follower<'a> {
     ) -> Self {
         let earlier = versions.attempt().filter(|it| it.settings == args.settings_hash());
         let mut layers = args.layers();
-        for layer in layers.iter_mut().filter(|_| !args.once && versions.current().is_none()) {
-            layer.report = Some(general_failure(NO_FILES.to_owned()));
+        layers::load_note(&mut layers, &versions.note());
+        for layer in layers.iter_mut().filter(|_| !args.once) {
+            // An overlay that is used again still has its status from the last time.
+            let is_new_overlay = args.overlay() == Some(layer.prefix) && layer.in_use.is_none();
+            if versions.current().is_none() || is_new_overlay {
+                layer.report = Some(general_failure(NO_FILES.to_owned()));
+            }
         }
         let mut follower = Self {
             args,
@@ -506,9 +515,13 @@ impl<'a> Follower<'a> {
         self.waiting_for = applies.iter().position(Result::is_err);
         let obstacle = (self.layers.iter().zip(&applies))
             .find_map(|(layer, apply)| Some(layer.describe_wait(apply.as_ref().err()?)));
-        for (at, (layer, apply)) in self.layers.iter_mut().zip(&applies).enumerate() {
-            let is_new = apply.as_ref().is_ok_and(|it| !self.versions.is_in_use(at, &it.manifest));
-            layer.blocked_by = obstacle.clone().filter(|_| is_new);
+        // The missing keys may be just about to arrive. A status that names no apply gives the reason
+        // to a pipeline, but does not fail it.
+        let has_heartbeat = !self.args.once;
+        let blocked = obstacle.map(|why| FollowerReport { has_heartbeat, ..general_failure(why) });
+        for (layer, apply) in self.layers.iter_mut().zip(&applies) {
+            let is_new = apply.as_ref().is_ok_and(|it| !layer.is_in_use(&it.manifest));
+            layer.blocked = blocked.clone().filter(|_| is_new);
         }
         applies.into_iter().collect()
     }
@@ -552,9 +565,8 @@ impl<'a> Follower<'a> {
             began_at: Clock::system().now(),
             error: INTERRUPTED.to_owned(),
         };
-        let must_restore = applies.iter().enumerate().any(|(at, apply)| {
-            apply.stored.head.restore && !self.versions.is_in_use(at, &apply.manifest)
-        });
+        let must_restore = (self.layers.iter().zip(&applies))
+            .any(|(layer, apply)| apply.stored.head.restore && !layer.is_in_use(&apply.manifest));
         let error = match self.install(&hash, &files, must_restore, &attempt).await {
             Ok(()) => None,
             Err(error) if matches!(error.code(), "file" | "failed" | "rolled_back") => Some(error),
@@ -565,7 +577,9 @@ impl<'a> Follower<'a> {
             self.versions.prune();
             self.versions.discard_draft();
         } else {
-            self.versions.mark_in_use(&manifests);
+            let note = layers::format_note(&self.layers, &manifests);
+            self.versions.save_note(&note);
+            layers::load_note(&mut self.layers, &note);
             self.versions.hide_earlier_copies(&files);
         }
         let why = error.as_ref().map(ToString::to_string);
@@ -588,8 +602,7 @@ impl<'a> Follower<'a> {
 
     /// Fails if a site that has yet to sync would take a layer back to an earlier apply.
     async fn check_not_outdated(&self, manifests: &[AppliedManifest]) -> Result {
-        let is_older =
-            manifests.iter().enumerate().any(|(at, it)| self.versions.is_superseded(at, it));
+        let is_older = self.layers.iter().zip(manifests).any(|(layer, it)| layer.is_superseded(it));
         if is_older && self.versions.current().is_some() {
             let Cluster { site, converged, .. } =
                 self.client.parse(&self.client.get("/cluster").await?)?;
@@ -609,29 +622,27 @@ impl<'a> Follower<'a> {
         out: &mut Output<'_>,
     ) {
         let label = |manifest: &AppliedManifest| abbreviate(&manifest.label, NAME_CHARS_MAX);
-        let prefixes = self.args.prefixes();
-        for (at, (layer, manifest)) in self.layers.iter_mut().zip(manifests).enumerate() {
-            let mut context = String::new();
-            if let Some((other_at, (other, prefix))) =
-                manifests.iter().zip(&prefixes).enumerate().find(|(other_at, _)| *other_at != at)
-            {
-                let is_only_change = self.versions.is_in_use(at, manifest)
-                    && !self.versions.is_in_use(other_at, other);
-                let other = format!("{} of {prefix}/", label(other));
-                context = if is_only_change {
-                    format!("the new apply {other} has failed: ")
-                } else {
-                    format!("together with {other}: ")
-                };
-            }
+        let mut contexts = [String::new(), String::new()];
+        if let ([common, overlay], [of_common, of_overlay]) = (&self.layers[..], manifests) {
+            let (common, overlay) = ((common, of_common), (overlay, of_overlay));
+            contexts =
+                [(common, overlay), (overlay, common)].map(|((own, of_own), (other, of_other))| {
+                    let name = format!("{} of {}/", label(of_other), other.prefix);
+                    if own.has_files_of(of_own) && !other.has_files_of(of_other) {
+                        format!("the new apply {name} has failed: ")
+                    } else {
+                        format!("together with {name}: ")
+                    }
+                });
+        }
+        for ((layer, manifest), context) in self.layers.iter_mut().zip(manifests).zip(contexts) {
             let report = FollowerReport {
                 manifest: manifest.uuid,
                 label: label(manifest),
                 follower: self.versions.id(),
                 error: error.map(|why| context + why),
-                edited: None,
-                warning: None,
                 has_heartbeat: !self.args.once,
+                ..FollowerReport::default()
             };
             // The output of a retry often differs only in its times, which are not worth sending.
             let gist = |it: &FollowerReport| {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use reqwest::header::{ETAG, IF_NONE_MATCH};
 
-use super::report::{Reporter, general_failure};
+use super::report::Reporter;
 use super::versions::{Files, WantedFile};
 use super::{StoredHead, failure, not_applied, read_head, read_keys};
 use crate::client::{Client, NodeRequest, header_text, prefix_path};
@@ -25,14 +25,30 @@ pub(super) struct Layer<'a> {
     /// The outcome for the latest whole manifest, or why there is none.
     pub report: Option<FollowerReport>,
     /// Set while a new apply of this layer has to wait for the other layer.
-    pub blocked_by: Option<String>,
+    pub blocked: Option<FollowerReport>,
+    /// The apply whose files were last in use.
+    pub in_use: Option<InUse>,
     /// The prefix's `ETag` from before the last poll.
     pub tag: Option<String>,
 }
 
 impl<'a> Layer<'a> {
     pub(super) fn new(prefix: &'a Prefix, reporter: Reporter<'a>) -> Self {
-        Self { prefix, reporter, report: None, blocked_by: None, tag: None }
+        Self { prefix, reporter, report: None, blocked: None, in_use: None, tag: None }
+    }
+
+    pub(super) fn is_in_use(&self, manifest: &AppliedManifest) -> bool {
+        self.in_use.as_ref().is_some_and(|it| it.applied_at == manifest.applied_at)
+    }
+
+    /// Whether the files of `manifest` are in use, perhaps from another apply.
+    pub(super) fn has_files_of(&self, manifest: &AppliedManifest) -> bool {
+        self.is_in_use(manifest) || self.in_use.as_ref().is_some_and(|it| it.hash == manifest.hash)
+    }
+
+    /// Whether a later apply has been in use. RFC 3339 times sort as text.
+    pub(super) fn is_superseded(&self, manifest: &AppliedManifest) -> bool {
+        self.in_use.as_ref().is_some_and(|it| it.applied_at > manifest.applied_at)
     }
 
     /// Updates the tag, and returns whether the node has given one. If the prefix still has the same
@@ -63,11 +79,39 @@ impl<'a> Layer<'a> {
     }
 
     pub(super) async fn send_report(&mut self, client: &Client) -> Result {
-        // The other layer's keys may be just about to arrive. A status that names no apply gives the
-        // reason to a pipeline, but does not fail it.
-        let blocked = self.blocked_by.clone().map(general_failure);
-        let Some(report) = blocked.as_ref().or(self.report.as_ref()) else { return Ok(()) };
+        let Some(report) = self.blocked.as_ref().or(self.report.as_ref()) else { return Ok(()) };
         self.reporter.send(client, report).await
+    }
+}
+
+pub(super) struct InUse {
+    applied_at: String,
+    /// Empty if it is not known.
+    hash: String,
+}
+
+/// Describes the applies that are in use, with a line `TIME HASH PREFIX` for each layer. Without an
+/// overlay, the note has only the time, as 0.4.0 expects.
+pub(super) fn format_note(layers: &[Layer<'_>], manifests: &[AppliedManifest]) -> String {
+    if let [only] = manifests {
+        return only.applied_at.clone();
+    }
+    let line = |(layer, it): (&Layer<'_>, &AppliedManifest)| {
+        format!("{} {} {}", it.applied_at, it.hash, layer.prefix)
+    };
+    layers.iter().zip(manifests).map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Tells each layer which of its applies is in use. A line about another prefix says nothing of that.
+pub(super) fn load_note(layers: &mut [Layer<'_>], note: &str) {
+    let mut lines = note.lines();
+    for layer in layers {
+        layer.in_use = lines.next().and_then(|line| {
+            let mut words = line.splitn(3, ' ').map(str::to_owned);
+            let in_use =
+                InUse { applied_at: words.next()?, hash: words.next().unwrap_or_default() };
+            words.next().is_none_or(|prefix| prefix == layer.prefix.as_str()).then_some(in_use)
+        });
     }
 }
 

@@ -17,7 +17,7 @@ use kvs_core::model::{ContentType, Key, Prefix};
 
 pub(super) struct Reporter<'a> {
     prefix: &'a Prefix,
-    /// All the prefixes that the follower follows. A status under one of them would count as drift.
+    /// The common prefix, and then the overlay. A status under one of them would count as drift.
     followed: Vec<&'a Prefix>,
     /// The key of `--report`.
     copy: Option<&'a Key>,
@@ -35,7 +35,8 @@ impl<'a> Reporter<'a> {
     }
 
     pub(super) async fn send(&mut self, client: &Client, report: &FollowerReport) -> Result {
-        let report = &truncate_report(report.clone());
+        let is_overlay = self.followed.first() != Some(&self.prefix);
+        let report = &truncate_report(FollowerReport { is_overlay, ..report.clone() });
         let mut copied = Ok(());
         if let Some(key) = self.copy {
             copied = self.store(client, key, None, report).await;

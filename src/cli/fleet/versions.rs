@@ -6,8 +6,7 @@
 //! .versions/N-HASH                a whole version, which the follower never changes
 //! .versions/draft                 where the next version is put together
 //! .versions/attempt               describes the last try, unless that has succeeded
-//! .versions/lock                  contains the time of the last apply that was in use, on a line
-//!                                 for each layer
+//! .versions/lock                  contains a note of the applies that were last in use
 //! ```
 //!
 //! Each step is on disk before the next begins, so after a power cut the links show the follower
@@ -27,7 +26,6 @@ use super::hash_of;
 use super::ownership::{Trust, UNSAFE, dir_builder};
 use crate::data::write::VALUE_BYTES_MAX;
 use crate::error::{CliError, Result};
-use kvs_client::api::rollout::AppliedManifest;
 use kvs_core::model::{Key, Prefix};
 
 const CURRENT: &str = "current";
@@ -174,24 +172,13 @@ impl Versions {
         format!("{:.8}", hash_of(self.root.as_os_str().as_encoded_bytes()))
     }
 
-    /// When the apply that was last in use in a layer was made. RFC 3339 times sort as text.
-    fn applied_at(&self, layer: usize) -> Option<String> {
-        Some(fs::read_to_string(self.root.join(LOCK)).ok()?.lines().nth(layer)?.to_owned())
+    /// Returns the note of the applies that were last in use, which is empty if there is none.
+    pub(super) fn note(&self) -> String {
+        fs::read_to_string(self.root.join(LOCK)).unwrap_or_default()
     }
 
-    /// Whether a later apply has been in use in this layer.
-    pub(super) fn is_superseded(&self, layer: usize, manifest: &AppliedManifest) -> bool {
-        self.applied_at(layer).is_some_and(|last| last > manifest.applied_at)
-    }
-
-    pub(super) fn is_in_use(&self, layer: usize, manifest: &AppliedManifest) -> bool {
-        self.applied_at(layer).is_some_and(|last| last == manifest.applied_at)
-    }
-
-    pub(super) fn mark_in_use(&mut self, manifests: &[AppliedManifest]) {
-        let times: Vec<_> = manifests.iter().map(|it| it.applied_at.as_str()).collect();
-        let text = times.join("\n");
-        if fs::read_to_string(self.root.join(LOCK)).is_ok_and(|last| last == text) {
+    pub(super) fn save_note(&mut self, text: &str) {
+        if self.note() == text {
             return;
         }
         // Without the note, a restored node's version is merely taken for the latest, and

@@ -96,6 +96,9 @@ impl RolloutReader<'_> {
     }
 
     /// Lists the prefixes that sites report on. That needs no search of all keys for manifests.
+    ///
+    /// It leaves out overlays. Each site may have one, and its failures also show under the common
+    /// prefix.
     pub(crate) async fn followed_prefixes(self) -> Result<Vec<String>, Error> {
         self.caller.check_token()?;
         self.ops.check_serving()?;
@@ -104,8 +107,11 @@ impl RolloutReader<'_> {
         let followers = self.ops.store().blocking(move |store| {
             let mut followers = BTreeMap::<String, usize>::new();
             for site in records {
-                for prefix in latest_reports(store, &site.name, site.id, &site.scope)?.keys() {
-                    if caller.check_read_prefix(prefix).is_ok()
+                for (prefix, (_, report)) in
+                    latest_reports(store, &site.name, site.id, &site.scope)?
+                {
+                    if !report.is_overlay
+                        && caller.check_read_prefix(&prefix).is_ok()
                         && let Ok(head) = Key::parse(&format!("{prefix}/{MANIFEST_HEAD}"))
                         && store.head_now(&head)?.is_some()
                     {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
 use tokio::time::sleep;
 
 use crate::support::command::{Ended, binary, clean, finish, kvs, mode, old_binary, on};
@@ -115,6 +116,9 @@ async fn statuses_are_true_for_either_prefix(testbed: Testbed) {
     assert!(failed.err.contains("v2 failed"), "{}", failed.err);
     shows(&hub, "app", "the new apply v2 of own/ has failed: the check failed").await;
     assert_eq!(read_files(&dir.join("current")), Some(good));
+    // A pipeline that applies the same common files again also learns whose fault it is.
+    let failed = common.apply(&hub, &WAIT).expect(1);
+    assert!(failed.text().contains("the new apply v2 of own/ has failed"), "{}", failed.text());
     common.write("wants", "2");
     common.apply(&hub, &WAIT).expect(0);
     succeeds(&hub, "own").await;
@@ -151,6 +155,50 @@ async fn works_beside_the_previous_release() {
         return skip("this needs the previous release; run: tests/long.sh upgrade");
     };
     statuses_are_true_for_either_prefix(Testbed::clustered().running(old)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_can_change_its_overlay() {
+    let mut hub = Testbed::clustered().node("n1", &[]).await;
+    let shop = site::start(&hub, "shop", &[&SCOPE[..], &["--read", "older"]].concat()).await;
+    let dir = shop.place.dir.join("files");
+    let [common, older, _] = ["app", "older", "own"].map(|prefix| {
+        let source = Source::new(&[(prefix, "")]);
+        source.apply_to(&hub, prefix, &[]).expect(0);
+        source
+    });
+    let follower = Follower::start(&shop, &dir, &["--overlay", "own"]);
+    succeeds(&hub, "own").await;
+    succeeds(&hub, "app").await;
+    // A fleet has an overlay for each site, and they would crowd out its other rollouts.
+    assert_eq!(hub.client.get("/rollouts").await.json(), json!({ "prefixes": ["app"] }));
+    drop(follower);
+
+    // The status from the first follower must not count while the check is running.
+    let once = |shop: &Node, overlay: &str| {
+        on(shop, &["follow", "app", dir.to_str().unwrap(), "--once", "--overlay", overlay])
+    };
+    once(&shop, "").expect(0);
+    let check = "until [ -e ../../checked ]; do sleep 0.1; done";
+    let options = ["--overlay", "own", "--check", check, "--timeout", "10m"];
+    let follower = Follower::start(&shop, &dir, &options);
+    shows(&hub, "own", "has not installed these files yet").await;
+    fs::write(dir.join("checked"), "").unwrap();
+    succeeds(&hub, "own").await;
+    drop(follower);
+
+    hub.client.put("/kv/own/own", "by hand").await.expect(200);
+    common.write("new", "");
+    common.apply(&hub, &[]).expect(0);
+    on(&shop, &["sync"]).expect(0);
+    once(&shop, "own").failed(1, &["own/ do not match"]);
+    shows(&hub, "app", "waiting for own/").await;
+
+    // The apply of another prefix is not outdated, although it is older and the site cannot sync.
+    hub.kill();
+    let shop = shop.kill_and_restart().await;
+    once(&shop, "older").expect(0);
+    assert_eq!(read_files(&dir.join("current")), Some(merged(&common, &older)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -109,6 +109,9 @@ pub struct FollowerReport {
     /// Why the follower could not roll back to these files, and what to do about it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
+    /// Whether the follower uses this prefix as its overlay.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_overlay: bool,
 }
 
 /// The first 128 bits of a BLAKE3 hash, in hex.

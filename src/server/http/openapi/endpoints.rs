@@ -541,7 +541,7 @@ static FOLLOWER_HEARTBEAT: ApiEndpoint = ApiEndpoint {
 };
 
 static ROLLOUTS: ApiEndpoint = ApiEndpoint {
-    summary: "Lists up to 16 prefixes that sites follow, and that the token may read.",
+    summary: "Lists up to 16 prefixes that sites follow and that the token may read, without overlays.",
     replies: &[Success::json::<Rollouts>("The prefixes.")],
     errors: &[READ_ERRORS],
     example: r#"{"prefixes":[]}"#,
