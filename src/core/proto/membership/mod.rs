@@ -242,6 +242,8 @@ impl Membership {
             return Err(MembershipError::SameId(header.src.member.gossip));
         }
         self.check_room(&header.src, &updates)?;
+        self.contact_forgotten(&updates);
+        let me = self.foca.identity();
         let refuted = |update: &Update| {
             update.id() == me
                 && update.state() == foca::State::Suspect
@@ -659,6 +661,21 @@ impl Membership {
         for member in lost.take(LEARN_FROM) {
             // This cannot fail, because valid identities always fit in a datagram.
             let _ = self.foca.announce(MemberIdentity::anyone_at(member.gossip), &mut self.effects);
+        }
+    }
+
+    /// Contacts the forgotten members that a peer still takes for alive. They get no discovery pings,
+    /// and foca ignores such news of an identity that it has declared down.
+    fn contact_forgotten(&mut self, updates: &[Update]) {
+        for update in updates.iter().filter(|it| it.state() == foca::State::Alive) {
+            let Member { id, gossip, .. } = update.id().member;
+            // A member that has left or was retired has a later identity by now.
+            if self.effects.forgotten.contains(&id)
+                && self.foca.iter_membership_state().any(|held| held.id() == update.id())
+            {
+                // This cannot fail, because valid identities always fit in a datagram.
+                let _ = self.foca.announce(MemberIdentity::anyone_at(gossip), &mut self.effects);
+            }
         }
     }
 

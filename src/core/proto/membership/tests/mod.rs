@@ -426,6 +426,28 @@ fn a_forgotten_member_stays_out_of_the_list_until_it_returns() {
 }
 
 #[test]
+fn members_that_have_forgotten_each_other_meet_again_through_a_third() {
+    let mut net = Net::cluster(4, 8, 0.0);
+    for port in [2, 4] {
+        net.nodes.get_mut(&port).unwrap().island = 1;
+    }
+    // Each side gossips about the other until it has nothing more to say.
+    net.run(60);
+    net.nodes.retain(|port, _| *port <= 2);
+    for (port, other) in [(1, 2), (2, 1)] {
+        let node = net.nodes.get_mut(&port).unwrap();
+        node.machine.forget(id(other));
+        node.island = 0;
+    }
+    net.run(10);
+    assert_eq!((net.state(1, 2), net.state(2, 1)), (None, None));
+    // The new member has never seen them down, so it gives neither a reason to renew its identity.
+    net.start(5, 5, &[member(1, 1), member(2, 2)]);
+    let sees = |net: &Net, port, other| net.seen(port..=port, other, MemberState::Alive);
+    net.run_until(30, "they see each other", |net| sees(net, 1, 2) && sees(net, 2, 1));
+}
+
+#[test]
 fn the_syncing_state_spreads_without_causing_suspicion() {
     let mut net = Net::cluster(6, 3, 0.0);
     let lives = |net: &Net| net.nodes[&4].machine.generation();
