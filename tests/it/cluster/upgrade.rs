@@ -38,7 +38,8 @@ struct Load {
 
 impl Load {
     fn start(node: &Node, rounds: &Arc<Rounds>) -> Self {
-        // A site of 0.1.0 abandons its strong requests when it finds a better hub.
+        // A site of 0.1.0 abandons its strong requests when it finds a better hub, and refuses them
+        // between two hubs. Later releases hold them for the next hub.
         let may_abandon = Some(&node.place.binary) == oldest_binary().as_ref();
         let stop = CancellationToken::new();
         let run = |_| Self::run(node.client.clone(), may_abandon, rounds.clone(), stop.clone());
@@ -82,9 +83,13 @@ impl Decided for Answer {
     fn decided(self, status: u16) -> Result<Self, String> {
         // Only a write that was sent has an unknown outcome. Consul's API gives 500 either way.
         let is_abandoned = self.status >= 500
-            && ["Outcome unknown", "needs its hub for strong keys (it stopped answering)"]
-                .iter()
-                .any(|error| self.text().contains(error));
+            && [
+                "Outcome unknown",
+                "needs its hub for strong keys (it stopped answering)",
+                "needs its hub for strong keys (this site is not connected to a hub)",
+            ]
+            .iter()
+            .any(|error| self.text().contains(error));
         if is_abandoned { Err(self.text()) } else { Ok(self.expect(status)) }
     }
 }
