@@ -9,4 +9,5 @@ mod kill_audited;
 pub mod kill_writes;
 mod manifest;
 mod power_loss;
+mod resuming;
 mod torn_logs;
