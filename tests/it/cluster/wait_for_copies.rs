@@ -105,8 +105,10 @@ async fn a_till_with_a_narrow_token_waits_for_the_hub() {
     on(&shop, &["put", "a/b", "x", "--token", &both, "--copies", "3"]).failed(1, &["its hub"]);
     on(&shop, &["put", "a/b", "x", "--copies", "2"]).failed(1, &["nothing was written", "token"]);
 
-    // The first sale never leaves the site, because the second replaces it.
+    // The first sale never leaves the site, because the second replaces it. Without the restart, the
+    // old connection could still deliver its push.
     link.set_open(false);
+    let shop = shop.kill_and_restart().await;
     let (till, uuid) = (token(&["--scope", "write:a"]), "67e55044-10b1-426f-9247-bb680e5fe0c8");
     let sell = |text: &str, options: &[&str]| {
         let words = ["put", "a/sale", text, "--content-type", "text/plain", "--token", &till];
