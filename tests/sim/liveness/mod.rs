@@ -188,6 +188,12 @@ impl Run {
         self.members() + 1
     }
 
+    /// The member that the site is connected to.
+    fn hub(&self) -> usize {
+        let name = self.up(self.members()).site.as_ref().and_then(|site| site.status().hub);
+        (0..self.members()).find(|slot| name == Some(format!("n{slot}"))).expect("it has a hub")
+    }
+
     /// The members without a lasting fault.
     fn core(&self) -> Vec<usize> {
         (0..self.members()).filter(|slot| !self.faults.contains_key(slot)).collect()
@@ -417,13 +423,27 @@ fn a_site_leaves_a_hub_that_is_too_far_from_the_voters() {
             let mut run = Run::found(seed).await;
             run.pass(10 * SECOND).await;
             let keys = run.write_through_each_member().await;
-            let hub = run.up(run.members()).site.as_ref().and_then(|site| site.status().hub);
-            let slot = (0..run.members()).find(|slot| hub == Some(format!("n{slot}")));
-            run.inject(slot.expect("it has a hub"), Fault::Far(11 * SECOND / 5));
+            run.inject(run.hub(), Fault::Far(11 * SECOND / 5));
             run.pass(GRACE).await;
             run.check_progress(&keys).await;
         });
     }
+}
+
+#[test]
+fn a_site_leaves_a_hub_that_keeps_crashing() {
+    in_virtual_time(1, async {
+        let mut run = Run::found(1).await;
+        run.pass(10 * SECOND).await;
+        let (site, hub) = (run.members(), run.hub());
+        for status in [503, 404, 404] {
+            // The hub is back before the site has noticed, so it would answer the next dial.
+            run.crash(hub);
+            run.start_at(hub, Duration::ZERO);
+            assert_eq!(run.send(site, "GET", "/kv/strong/probes/0", "").await.status, status);
+            run.pass(10 * SECOND).await;
+        }
+    });
 }
 
 fn play_shared(fault: Fault) {

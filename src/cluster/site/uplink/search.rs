@@ -27,7 +27,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(8);
 const LONG_PAUSE_MAX: Duration = Duration::from_secs(300);
 /// The longest pause between the searches for a better hub than one that works.
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// If no hub reaches a quorum, a site tries each at most this often.
+/// How long a site avoids a hub that could not get a request decided. If no hub can, the site tries
+/// each at most this often.
 const QUORUM_PAUSE: Duration = Duration::from_secs(60);
 
 /// A connection, and the hub's greeting if it has sent one yet.
@@ -56,7 +57,7 @@ pub(super) struct Search<'a> {
     site: &'a Site,
     refusals: Mutex<BTreeMap<HubAddress, Refusal>>,
     probe_backoff: Mutex<Backoff>,
-    /// When each hub was last known to reach no quorum.
+    /// When each hub last failed to get a request decided.
     without_quorum: Mutex<BTreeMap<HubAddress, Instant>>,
 }
 
@@ -92,6 +93,10 @@ impl<'a> Search<'a> {
                 biased;
                 () = current.wait_until(|work| work.pacer.is_silent()) => {}
                 found = self.probe_other_hubs(current) => return found,
+            }
+            // A hub that keeps crashing may be back already, and would win the dial.
+            if !current.forwards.is_empty() {
+                self.note_missed_quorum(&current.link.peer().address);
             }
             // The old connection stays meanwhile, since it often recovers on a lossy link.
             tokio::select! {
@@ -129,10 +134,8 @@ impl<'a> Search<'a> {
                 }
             }
             if current.work().pacer.has_missed_quorum() {
-                let (now, mut tried) = (self.site.clock().instant(), self.without_quorum.lock());
-                tried.retain(|_, at| now - *at < QUORUM_PAUSE);
-                tried.insert(address.clone(), now);
-                hubs.retain(|hub| !tried.contains_key(hub));
+                self.note_missed_quorum(address);
+                hubs.retain(|hub| !self.has_missed_quorum(hub));
             }
             while let Some(Ok(link)) = self.dial(&hubs).await {
                 match self.handshake(&link, true).await {
@@ -143,12 +146,23 @@ impl<'a> Search<'a> {
         }
     }
 
+    fn note_missed_quorum(&self, hub: &HubAddress) {
+        let (now, mut hubs) = (self.site.clock().instant(), self.without_quorum.lock());
+        hubs.retain(|_, at| now - *at < QUORUM_PAUSE);
+        hubs.insert(hub.clone(), now);
+    }
+
+    fn has_missed_quorum(&self, hub: &HubAddress) -> bool {
+        let now = self.site.clock().instant();
+        self.without_quorum.lock().get(hub).is_some_and(|at| now - *at < QUORUM_PAUSE)
+    }
+
     fn pause_max(&self, usual: Duration) -> Duration {
         if self.site.settings().metered { LONG_PAUSE_MAX } else { usual }
     }
 
-    /// The hubs that may be dialed now. Those in the join string stay as the last resort, so that a
-    /// mistyped `--hub` cannot strand the site.
+    /// The hubs that may be dialed now, in order of preference. Those in the join string stay as the
+    /// last resort, so that a mistyped `--hub` cannot strand the site.
     fn dialable_hubs(&self) -> Vec<HubAddress> {
         let mut hubs = self.site.state().terms.hubs.clone();
         for hub in &self.site.0.node.join.hubs {
@@ -156,6 +170,7 @@ impl<'a> Search<'a> {
                 hubs.push(hub.clone());
             }
         }
+        hubs.sort_by_cached_key(|hub| self.has_missed_quorum(hub));
         let now = self.site.clock().instant();
         let mut refusals = self.refusals.lock();
         refusals.retain(|hub, _| hubs.contains(hub));
