@@ -124,6 +124,18 @@ impl Disk {
         self.state().commits
     }
 
+    /// Returns the last record that `key` had, if the disk has since dropped it.
+    pub fn dropped(&self, key: &Key) -> Option<Header> {
+        let state = self.state();
+        let writes = state.log.iter().flat_map(|(_, writes)| writes).rev();
+        let mut records = writes
+            .filter(|(family, name, _)| *family == Family::Records && name == key.as_bytes())
+            .map(|(.., record)| record);
+        records.next().filter(|latest| latest.is_none())?;
+        let record = records.flatten().next()?;
+        Some(Stored::decode_for(key.as_bytes(), record).expect("an entry").header)
+    }
+
     /// Describes the next commit for the auditor.
     fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
         let (mut records, mut reports, mut has_strong) = (Vec::new(), 0, false);

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use kvs_core::model::{Content, Key};
+use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::quorum::Voter;
 use kvs_runtime::clock::Clock;
 use kvs_store::QuorumView;
@@ -87,6 +87,16 @@ fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
     };
     plan.topology.locations = (0..plan.nodes).map(location).collect();
     (plan, founder)
+}
+
+/// Whether a tombstone of another generation has replaced a register's `value` on some node, which
+/// has then dropped the tombstone. This is the first of a recovery's known gaps in `DESIGN.md`.
+fn is_lost_to_orphan(world: &World, key: &Key, value: &Header) -> bool {
+    world.nodes.iter().filter_map(|node| node.disk.dropped(key)).any(|it| {
+        it.content == Content::Tombstone
+            && it.dot.actor != value.dot.actor
+            && it.version > value.version
+    })
 }
 
 /// Returns what happened, and a hash of it.
@@ -362,7 +372,10 @@ impl Run {
                 // A reader with a slow clock may still have seen a value that expires.
                 let may_expire = value.as_ref().is_some_and(|it| it.expires_at.is_some());
                 let is_equal = copies.iter().all(|it| it == value || (may_expire && it.is_none()));
-                (!is_equal).then(|| (key.clone(), format!("{key} is {value:?}, not {copies:?}")))
+                let is_known_gap = copies.iter().all(Option::is_none)
+                    && value.as_ref().is_some_and(|it| is_lost_to_orphan(world, key, it));
+                (!is_equal && !is_known_gap)
+                    .then(|| (key.clone(), format!("{key} is {value:?}, not {copies:?}")))
             })
         };
         let deadline = Instant::now() + HEAL;
