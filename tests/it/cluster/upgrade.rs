@@ -136,7 +136,11 @@ async fn use_keys(client: &Client, folder: &str) -> Result<(), String> {
         .decided(200)?;
     increment(client, &count).await?;
     client.post(&format!("/touch/{count}?ttl=1h"), "").await.decided(200)?;
-    client.head(&path).await.decided(200)?;
+    match client.head(&path).await {
+        // It has no body that could give the reason.
+        answer if answer.status == 503 => return Err("a HEAD request got a 503".into()),
+        answer => answer.expect(200),
+    };
 
     let uuid = uuid::Uuid::now_v7().to_string();
     let once = [("if-none-match", "*"), ("idempotency-key", &uuid)];
