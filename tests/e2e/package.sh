@@ -162,7 +162,9 @@ on 'systemctl stop kvs'
 $docker exec --detach --user nobody "$machine" kvs serve --dev
 eventually 'another user has the port' attack http://127.0.0.1:8080
 on 'systemctl restart kvs-follow@shop'
-eventually 'the follower waits' on "journalctl -u kvs-follow@shop -n 1 | grep 'waiting: cannot reach unix:'"
+invocation=$(on 'systemctl show --value --property InvocationID kvs-follow@shop')
+eventually 'the follower waits' on \
+    "journalctl _SYSTEMD_INVOCATION_ID=$invocation -n 1 | grep 'waiting: cannot reach unix:'"
 on '! kvs get shops/7/config/run' 2>/dev/null || fail "root's kvs talked to another user's node"
 is_safe "the follower asked another user's node"
 as_nobody 'kill -- -1' || true
