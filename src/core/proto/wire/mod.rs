@@ -303,6 +303,8 @@ pub enum PushAnswer {
 }
 
 /// A message on the stream of an offer, which pushes large values. Since protocol 13.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OfferMessage {
     /// The first message, from the side that opened the stream.
