@@ -75,7 +75,7 @@ fn only_the_commit_has_the_handles_that_write_keys() {
 /// The modules of `src/store`. Each may use only those before it.
 const STORE_LAYERS: &str = "engine types format clocks state repair shared batch write votes sites \
     api api/admission api/audit api/clocks api/members api/system api/feed api/reports \
-    api/maintenance api/disk api/readiness api/read api/write api/session api/sites \
+    api/maintenance api/holds api/disk api/readiness api/read api/write api/session api/sites \
     api/votes api/backup";
 
 /// Returns the index and the name of the layer that contains a module such as `api/read/scan`.

@@ -77,7 +77,7 @@ pub use kvs_core::model::status::NodeMode;
 pub use repair::damage::{Damage, visit_values};
 pub use repair::verify;
 pub use sites::on_site::HubMergeResult;
-pub use state::{OverQuota, Usage, identity};
+pub use state::{Holds, OverQuota, Usage, identity};
 pub use types::{
     CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult, NotReady, Operation,
     OperationResult, Outcome, Page, PatchChange, Revision, Settings, StorageFault, Superseded,

@@ -8,6 +8,8 @@
 //!   enough, or a tombstone that beats it was dropped. It never returns to that disk, or to a node
 //!   that has completed a session with it. Since all nodes converge, a write or delete can be lost
 //!   only if every disk that saw it is lost.
+//! - No write reaches a node after that node has dropped a dead record that beats it, unless room
+//!   was short, a disk was lost, or the writer was not in the member list.
 //! - A write records what it replaced and is newer than everything its node has received. A swap
 //!   succeeds if and only if its expectation is met.
 //! - Transactions (`txns`) are atomic on their node, even across a crash. They read from a single
@@ -63,6 +65,9 @@ pub struct Rules {
     pub tombstones_kept: Duration,
     /// Whether the size limit can evict dead records sooner.
     pub is_short_of_room: bool,
+    /// The nodes below this slot know each other throughout, so none may drop a dead record
+    /// while another still has an older write to deliver.
+    pub never_forgotten: usize,
     pub history_depth: u32,
 }
 

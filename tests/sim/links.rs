@@ -3,6 +3,7 @@
 pub mod backlogs;
 mod mesh;
 mod slow;
+mod timestamps;
 
 use std::time::Duration;
 

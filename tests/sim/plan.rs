@@ -177,6 +177,11 @@ impl Plan {
         plan
     }
 
+    /// Whether a member may drop out of another's list.
+    pub fn forgets_members(&self) -> bool {
+        self.forget_after < DAY || self.events.iter().any(|it| matches!(it.1, Event::Left { .. }))
+    }
+
     pub fn draw_for_mesh(seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let nodes = *pick(&mut rng, &[2, 3, 3, 3, 4, 5, 7]);

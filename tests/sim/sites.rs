@@ -16,6 +16,7 @@ mod faults;
 mod fleet;
 mod health;
 mod lifetimes;
+mod outages;
 mod scripts;
 mod thief;
 

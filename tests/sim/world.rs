@@ -163,6 +163,7 @@ impl World {
             remembers: plan.idempotency_bytes_max > 1 << 20,
             tombstones_kept: plan.tombstones_kept,
             is_short_of_room: plan.dead_bytes_max <= 1 << 20,
+            never_forgotten: if plan.forgets_members() { 0 } else { plan.founders },
             history_depth: plan.history_depth,
         };
         let common = Common {

@@ -132,6 +132,11 @@ impl Testbed {
         self.set("sync.interval", "1h")
     }
 
+    /// Drops tombstones within seconds, unless a member is away.
+    pub fn dropping_tombstones(self) -> Self {
+        self.set("storage.tombstones_kept", "1s").set("sync.clock_drift_max", "10s")
+    }
+
     /// The path of a file that the nodes share.
     pub fn file(&self, name: &str) -> String {
         self.path(name).to_str().expect("a path of text").to_owned()

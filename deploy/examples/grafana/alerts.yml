@@ -107,6 +107,13 @@ groups:
           summary: "Writes accepted by {{ $labels.instance }} lost to conflicting writes"
           description: "List them with `kvs superseded` and restore one with --resolve. To avoid conflicts, send all updates of a key to the same node."
 
+      - alert: KvsDeletesAtRisk
+        expr: increase(kvs_store_held_dropped_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} has no room for the tombstones that an absent node needs"
+          description: "That node's older writes can bring deleted keys back. Find it with `kvs members` and `kvs site list`, and reconnect or remove it. Or raise storage.dead_bytes_max, or the quota of the site that made the deletes."
+
       - alert: KvsSitesFailing
         expr: max(kvs_sites_failing) > 0
         for: 15m

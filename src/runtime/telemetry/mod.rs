@@ -99,6 +99,8 @@ metrics! {
     superseded: Family<OneLabel, Counter>,
     /// Dead records removed because of `storage.tombstones_kept` or `storage.dead_bytes_max`.
     store_collected: Counter,
+    /// Dead records dropped for lack of room, although an older write of their key may yet arrive.
+    store_held_dropped: Counter,
     /// Live values removed because a peer had seen them and no longer had them.
     let_go: Counter,
 

@@ -27,7 +27,7 @@ use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_store::Store;
+use kvs_store::{Holds, Store};
 
 /// The capacity of the queues of accepted connections and of members to dial.
 pub(super) const INCOMING_MAX: usize = 64;
@@ -130,11 +130,15 @@ impl Node {
             certificates,
             was_serving,
         } = parts;
+        let is_member = matches!(transport, Transport::Member(_));
+        if is_member {
+            // The hub narrows this once it has heard from the other nodes.
+            store.maintenance().hold(Holds::all());
+        }
         start_maintenance(&config, &store, &mut tasks);
         let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
         let has_departed = CancellationToken::new();
         let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
-        let is_member = matches!(transport, Transport::Member(_));
         let syncing =
             watch::Sender::new(is_member && has_sources && !store.sessions().is_bootstrapped());
         let (quorum, runner) =
@@ -291,6 +295,7 @@ impl Tasks {
 fn start_maintenance(config: &Arc<Config>, store: &Store, tasks: &mut Tasks) {
     tasks.start("the audit log", |stop| store.maintenance().run_audit_log(stop));
     tasks.start("the sweep", |stop| store.maintenance().run_gc(stop));
+    tasks.start("the review of tombstones", |stop| store.maintenance().run_reviewer(stop));
     tasks.start("the Merkle tree saver", |stop| store.maintenance().run_tree_saver(stop));
     tasks.start("the conflict log", |stop| store.maintenance().log_lost_writes(stop));
     tasks.start("the watchers", |stop| store.maintenance().run_watch_dispatcher(stop));
@@ -417,6 +422,7 @@ fn start_hub(
         clock: state.clock.clone(),
         metrics: state.metrics.clone(),
         settings: state.config.sync.clone(),
+        tombstones_kept: state.config.storage.tombstones_kept,
         members: state.members.clone(),
         since: state.since.clone(),
         peers: state.peers.clone(),

@@ -10,7 +10,9 @@ use crate::engine::{Family, StorageError};
 use crate::repair::damage::key_range;
 use crate::state::disk::CHECK_EVERY;
 use crate::types::{StorageFault, WriteError};
-use crate::write::sweep::{SWEEP_EVERY, Swept, drop_dead, drop_histories, mark_expired};
+use crate::write::sweep::{
+    SWEEP_EVERY, SWEEP_PAUSE, Swept, drop_dead, drop_histories, mark_expired,
+};
 
 /// The limit of the exponential backoff after a failure.
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -23,9 +25,6 @@ const SCRUB_STEP_BYTES: usize = 1 << 20;
 const SCRUB_PAUSE: Duration = Duration::from_millis(100);
 const SCRUB_EVERY: Duration = Duration::from_secs(7 * 86_400);
 
-/// The pause between sweeps. Together with `SWEEP_MAX`, it limits their share of the writer's
-/// time.
-const SWEEP_PAUSE: Duration = Duration::from_millis(10);
 const SWEEP_AGAIN: Duration = Duration::from_secs(5);
 
 const SAVE_TREE_EVERY: Duration = Duration::from_secs(1);

@@ -8,6 +8,7 @@ pub mod backup;
 pub(crate) mod clocks;
 pub(crate) mod disk;
 pub mod feed;
+mod holds;
 mod maintenance;
 mod members;
 pub(crate) mod read;

@@ -192,13 +192,29 @@ impl WriteBatch<'_> {
         self.pending.stores_totals |= is_refuted || (is_stale && totals.dead_bytes > 0);
     }
 
+    /// The time that the next write has to come after: the high-water mark, or a little later.
+    fn spread_high_water(&self) -> Timestamp {
+        let stamps = &self.pending.stamps;
+        let high_water = stamps.totals.high_water;
+        // An unconfirmed write has to follow the mark directly, or it could not be sent.
+        if high_water <= self.now || !self.may_share() {
+            return high_water;
+        }
+        let random = u64::from_le_bytes(self.shared.clock.random());
+        let spread = high_water.plus(stamps.spread(self.uptime, random));
+        // A hub lets a site raise such a mark only slowly.
+        let is_limited =
+            self.shared.is_site() && self.shared.clocks.rules.is_far_ahead(spread, self.now);
+        if is_limited { high_water } else { spread }
+    }
+
     /// Returns the stamp for the next local write, generating a uuid if none is given.
     pub(crate) fn stamp(&self, uuid: Option<Uuid>, in_txn: bool) -> Stamp {
         Stamp {
             now: self.now,
             write_time: self.write_time(),
             uptime: self.uptime,
-            high_water: self.pending.stamps.totals.high_water,
+            high_water: self.spread_high_water(),
             rules: self.shared.clocks.rules,
             may_share: self.may_share(),
             is_behind: self.is_clock_behind(),

@@ -81,6 +81,7 @@ pub(crate) struct Pending {
     // The remaining fields only feed metrics.
     pub reported: Vec<Causal>,
     pub collected: u64,
+    pub held_dropped: u64,
     pub discarded: u64,
 }
 
@@ -174,6 +175,10 @@ impl<'a> WriteBatch<'a> {
         }
         if new.reports != old.reports {
             self.overlay.put_meta(meta::REPORTS, &new.reports);
+        }
+        let stamps = &mut self.pending.stamps;
+        if stamps.raised.0 != stamps.totals.high_water {
+            stamps.raised = (stamps.totals.high_water, self.uptime);
         }
         self.finish_records();
         let changed = self.pending.records.keys();

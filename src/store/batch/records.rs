@@ -105,6 +105,7 @@ impl WriteBatch<'_> {
     pub(crate) fn put_local(&mut self, key: &Key, draft: Draft, kind: &'static str) {
         self.audit(kind, key, draft.header.version);
         self.use_dot(draft.header.dot);
+        self.pending.stamps.last_timestamp = draft.header.version.timestamp;
         if draft.flags.ends_after.is_some() {
             self.note_lifetime();
         }

@@ -9,6 +9,11 @@ use super::trust::{ClockReading, ClockRules};
 use crate::format::{Draft, LocalFlags, NewValue, Stored, Totals};
 use kvs_core::model::{Dot, Header, Timestamp, Version};
 
+/// The bounds on the range from which [`Stamps::spread`] draws. A commit and a push take longer than
+/// the first.
+const SPREAD_MIN: Duration = Duration::from_micros(64);
+pub(crate) const SPREAD_MAX: Duration = Duration::from_millis(100);
+
 /// The inputs for the dot and timestamp of the next write.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Stamps {
@@ -28,6 +33,27 @@ pub(crate) struct Stamps {
     /// While the high-water mark is far ahead: the greatest timestamp to take from a site, until
     /// this uptime.
     pub site_limit: Option<(Timestamp, Duration)>,
+    /// The timestamp of this process's last write.
+    pub last_timestamp: Timestamp,
+    /// The high-water mark as of the last commit, and the uptime at which it got there.
+    pub raised: (Timestamp, Duration),
+}
+
+impl Stamps {
+    /// How far a write should skip beyond a high-water mark that is ahead of the clock. Otherwise all
+    /// nodes that have that mark would give their next writes the same timestamp.
+    ///
+    /// Nodes adopt each other's marks, so the skips add up. Each is therefore shorter than the time
+    /// for which the mark has stood still, and the clock catches up at any load.
+    pub(crate) fn spread(&self, uptime: Duration, random: u64) -> Duration {
+        let (mark, since) = self.raised;
+        if self.totals.high_water == self.last_timestamp {
+            return Duration::ZERO;
+        }
+        let stood = if mark == self.totals.high_water { uptime - since } else { Duration::ZERO };
+        let range = Timestamp::ZERO.plus((stood / 4).clamp(SPREAD_MIN, SPREAD_MAX));
+        Duration::from_micros(random % range.micros())
+    }
 }
 
 impl ClockRules {

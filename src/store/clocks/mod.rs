@@ -13,7 +13,7 @@
 //! be set. A step of the local clock therefore shows at once, both against its own past and against
 //! every peer.
 
-mod hlc;
+pub(crate) mod hlc;
 pub(crate) mod horizon;
 pub(crate) mod site_time;
 pub(crate) mod trust;

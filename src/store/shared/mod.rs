@@ -16,8 +16,8 @@ use crate::format::expiry::read_index;
 use crate::format::meta;
 use crate::state::{
     AdmissionState, AuditLog, BackupWorker, CachedMeta, CausalState, DiskState, FeedState,
-    FeedWindow, Identity, LargeReads, RecordCache, Root, RunningScans, SavedTree, SitesState,
-    SyncState, SystemState, Tree, VoteState, identity,
+    FeedWindow, Holds, Identity, LargeReads, RecordCache, Root, RunningScans, SavedTree,
+    SitesState, SyncState, SystemState, Tree, VoteState, identity,
 };
 use crate::types::{Change, Settings, WriteError};
 use kvs_core::model::status::NodeMode;
@@ -62,6 +62,7 @@ pub(crate) struct Shared {
     pub clocks: ClockState,
     pub disk: Mutex<DiskState>,
     pub feed: FeedState,
+    pub holds: Mutex<Arc<Holds>>,
     pub sites: SitesState,
     pub sync: SyncState,
     pub system: SystemState,
@@ -118,6 +119,7 @@ impl Shared {
             admission: AdmissionState::new(clock.instant()),
             clocks,
             feed: FeedState::new(window, settings.feed_entries_max),
+            holds: Arc::new(Holds::none()).into(),
             sites: SitesState::load(engine.as_ref(), settings)?,
             sync: SyncState::load(engine.as_ref())?,
             system: SystemState::load(engine.as_ref())?,

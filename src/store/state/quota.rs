@@ -3,7 +3,7 @@
 //! | what | limit | at the limit |
 //! |---|---|---|
 //! | live values | the quota | replicated writes that add to them wait, and forwarded ones fail |
-//! | live and dead records | twice the quota | the same, until the dead ones are dropped |
+//! | live and dead records | twice the quota | the same, until the dead ones are dropped, which begins at four fifths |
 //! | history | the quota | a key that is written keeps fewer revisions |
 //!
 //! Each record names the site that it is charged to, so removing the record refunds the exact
@@ -62,6 +62,11 @@ impl Usage {
     /// Whether four fifths of the room for new writes are taken.
     pub fn is_near(self, quota: u64) -> bool {
         self.check(quota - quota / 5).is_err()
+    }
+
+    /// Whether dead records should be dropped early, before they make the site's writes wait.
+    pub(crate) fn is_crowded(self, quota: u64) -> bool {
+        self.dead > 0 && self.live.saturating_add(self.dead) / 2 > quota - quota / 5
     }
 
     fn check(self, quota: u64) -> Result<(), OverQuota> {
@@ -128,8 +133,7 @@ fn fit_history(
     current: &mut Stored,
     payer: SiteNumber,
 ) -> Result<u64, StorageError> {
-    let quota = sites.quotas.lock().get(&payer).copied().unwrap_or(u64::MAX);
-    let room = quota.saturating_sub(usage(overlay, payer)?.history);
+    let room = sites.quota(payer).saturating_sub(usage(overlay, payer)?.history);
     let mut bytes = 0;
     let too_old = history::find_version(overlay, key, current, |version| {
         if version.revisions.next == current.revisions.next {

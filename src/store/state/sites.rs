@@ -39,6 +39,10 @@ impl SitesState {
         })
     }
 
+    pub(crate) fn quota(&self, site: SiteNumber) -> u64 {
+        self.quotas.lock().get(&site).copied().unwrap_or(u64::MAX)
+    }
+
     pub(crate) fn scope(&self) -> Option<Arc<SiteScope>> {
         self.scope.as_ref().map(|scope| scope.lock().clone())
     }

@@ -183,3 +183,32 @@ async fn on_a_full_disk_ten_minutes_are_enough() {
     assert_eq!(run_for(store, &clock, MINUTE).await, 1);
     opened.close();
 }
+
+#[tokio::test]
+async fn near_the_limit_the_records_that_nobody_waits_for_go_first_and_then_the_oldest() {
+    let each = kvs_core::proto::wire::record_bytes("shop/000".len(), 0) as u64;
+    let settings = Settings { dead_bytes_max: 1000 * each, ..settings() };
+    let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
+    let store = &opened.store;
+    let shop = (Timestamp::ZERO, kvs_core::model::site::below("shop"));
+    store.maintenance().hold(crate::Holds::new(Timestamp::saturating(START), vec![shop]));
+    // A prefix delete gives more tombstones the same time than one step takes.
+    let delete = async |prefix: &str, count, at| {
+        let tombstone = |n| (key(&format!("{prefix}/{n:03}")), foreign(at, 1, None));
+        store.sessions().apply((0..count).map(tombstone).collect()).await.unwrap();
+    };
+    let has = |name| store.record_now(&key(name)).unwrap().is_some();
+    delete("shop", 600, START - 9).await;
+    delete("free", 300, START - 8).await;
+    store.maintenance().review().await.unwrap();
+    assert_eq!((dropped(store).await, store.counts().tombstones), (0, 800));
+    assert!(has("shop/000") && !has("free/099") && has("free/100"));
+    delete("late", 700, START + 1).await;
+    store.maintenance().review().await.unwrap();
+    assert!(has("shop/000") && !has("free/299"));
+    assert_eq!(store.shared.metrics.store_held_dropped.get(), 0);
+    assert_eq!(dropped(store).await, 300);
+    assert!(!has("shop/299") && has("shop/300") && has("late/000"));
+    assert_eq!(store.shared.metrics.store_held_dropped.get(), 300);
+    opened.close();
+}

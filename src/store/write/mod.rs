@@ -14,6 +14,7 @@ pub(crate) mod job;
 pub(crate) mod merge;
 mod recovery;
 mod retries;
+pub(crate) mod review;
 pub(crate) mod shedding;
 pub(crate) mod sweep;
 pub(crate) mod waiting;

@@ -4,6 +4,9 @@
 //! value for the feed, the counts and range tags, and clears the mark if the clock goes back. A
 //! fast clock therefore hides values but never loses them. Dropping a record is permanent, so that
 //! decision uses the [GC horizon](crate::Clocks::gc_horizon) instead.
+//!
+//! Unless space has run out, the sweep stops before the first dead record that may be
+//! [held](crate::Holds). The [review](super::review) deals with those from there on.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +16,7 @@ use crate::clocks::horizon::cutoff;
 use crate::engine::{Family, StorageError};
 use crate::format::expiry::{expiry_key, read_index, split_key};
 use crate::format::{Cause, IndexEntry, Stored, history, scan_while};
+use crate::shared::Shared;
 use crate::state::Due;
 use kvs_core::model::{Key, Timestamp};
 
@@ -20,6 +24,9 @@ use kvs_core::model::{Key, Timestamp};
 pub(crate) const SWEEP_MAX: usize = 256;
 /// The longest interval between sweeps.
 pub(crate) const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// The pause between sweeps. Together with `SWEEP_MAX`, it limits their share of the writer's
+/// time.
+pub(crate) const SWEEP_PAUSE: Duration = Duration::from_millis(10);
 
 /// The result of one sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,6 +85,11 @@ fn needs_disk_space(batch: &WriteBatch<'_>) -> bool {
     batch.pending.stamps.totals.dead_bytes > batch.shared.disk().headroom
 }
 
+/// Whether the dead records take four fifths of their room.
+pub(crate) fn is_near_limit(shared: &Shared, dead_bytes: u64) -> bool {
+    dead_bytes > shared.settings.dead_bytes_max.min(shared.disk().headroom) / 5 * 4
+}
+
 /// Drops the oldest dead records if they are old enough or use too much space.
 pub(crate) fn drop_dead(batch: &mut WriteBatch<'_>, swept: &mut Swept) -> Result<(), StorageError> {
     let settings = &batch.shared.settings;
@@ -85,7 +97,8 @@ pub(crate) fn drop_dead(batch: &mut WriteBatch<'_>, swept: &mut Swept) -> Result
         return Ok(());
     }
     let horizon = batch.totals().horizon;
-    let cutoff = cutoff(&horizon, settings.tombstones_kept);
+    let unheld = batch.shared.holds.lock().earliest().minus(Duration::from_micros(1));
+    let cutoff = cutoff(&horizon, settings.tombstones_kept).min(unheld);
     // A value that expired more recently may still be live by a peer's clock.
     let expired_everywhere = batch.shared.clocks.rules.slowest(horizon.time);
     let mut to = cutoff;
@@ -150,7 +163,7 @@ fn drop_outlived(
 }
 
 /// Drops a dead record, and returns how many entries that removed.
-fn drop_record(
+pub(super) fn drop_record(
     batch: &mut WriteBatch<'_>,
     key: &Key,
     stored: &Stored,
@@ -168,6 +181,9 @@ fn drop_record(
     if stored.revisions.large > 0 {
         history::find_version(&mut batch.overlay, key, stored, |_| false)?;
     }
+    let holds = batch.shared.holds.lock().clone();
+    let is_held = stored.index().is_some_and(|(_, at)| holds.contains(key, at));
+    batch.pending.held_dropped += u64::from(is_held);
     batch.remove(key, stored);
     swept.dropped += 1;
     batch.pending.collected += 1;
@@ -181,27 +197,45 @@ pub(crate) fn drop_histories(
     family: Family,
     from: &[u8],
 ) -> Result<(u64, Option<Vec<u8>>), StorageError> {
+    let (entries, next) = next_entries(batch, family, from)?;
+    let mut dropped = 0;
+    for entry @ (_, key, _) in &entries {
+        if let Some(stored) = indexed_record(batch, entry)? {
+            dropped += u64::from(drop_history(batch, key, stored));
+        }
+    }
+    Ok((dropped, next))
+}
+
+/// Drops the earlier revisions of a record. Returns whether it had any.
+pub(super) fn drop_history(batch: &mut WriteBatch<'_>, key: &Key, stored: Arc<Stored>) -> bool {
+    if stored.revisions.count == 0 {
+        return false;
+    }
+    let revisions = history::drop_history(&mut batch.overlay, key, &stored);
+    batch.set_record(key, Some(Stored { revisions, ..Arc::unwrap_or_clone(stored) }));
+    true
+}
+
+/// Returns one step's entries of an index, and where the next step begins.
+pub(super) fn next_entries(
+    batch: &WriteBatch<'_>,
+    family: Family,
+    from: &[u8],
+) -> Result<(Vec<IndexEntry>, Option<Vec<u8>>), StorageError> {
     let mut entries = Vec::new();
     scan_while(batch.shared.engine.as_ref(), family, from, None, |entry, _| {
         entries.push(entry.to_vec());
         Ok(entries.len() <= SWEEP_MAX)
     })?;
     let next = if entries.len() > SWEEP_MAX { entries.pop() } else { None };
-    let mut dropped = 0;
-    for (at, key) in entries.iter().filter_map(|entry| split_key(entry)) {
-        let Ok(key) = Key::from_bytes(key) else { continue };
-        let stored = indexed_record(batch, &(at, key.clone(), family))?;
-        if let Some(stored) = stored.filter(|stored| stored.revisions.count > 0) {
-            let revisions = history::drop_history(&mut batch.overlay, &key, &stored);
-            batch.set_record(&key, Some(Stored { revisions, ..Arc::unwrap_or_clone(stored) }));
-            dropped += 1;
-        }
-    }
-    Ok((dropped, next))
+    let entries = entries.iter().filter_map(|entry| split_key(entry));
+    let entries = entries.filter_map(|(at, key)| Some((at, Key::from_bytes(key).ok()?, family)));
+    Ok((entries.collect(), next))
 }
 
 /// Returns the record that an index entry points to, or deletes the entry if it is stale.
-fn indexed_record(
+pub(super) fn indexed_record(
     batch: &mut WriteBatch<'_>,
     (at, key, family): &IndexEntry,
 ) -> Result<Option<Arc<Stored>>, StorageError> {

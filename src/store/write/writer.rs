@@ -265,6 +265,7 @@ impl Writer {
             shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
         }
         shared.metrics.store_collected.inc_by(batch.collected);
+        shared.metrics.store_held_dropped.inc_by(batch.held_dropped);
         shared.metrics.let_go.inc_by(batch.discarded);
         let entries = batch.records.iter_mut().map(|(key, slot)| (key.clone(), slot.raw.take()));
         shared.recent.end_change(entries.take_while(|_| !batch.skips_cache));

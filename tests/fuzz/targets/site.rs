@@ -131,12 +131,14 @@ impl World {
     async fn new(secret: &'static [u8]) -> Self {
         let (side, metrics) = (Side::new(1), Metrics::new());
         let counters = Counters::new(&metrics, "site");
+        let defaults = Config::defaults().expect("valid defaults");
         let (hub, runner) = Hub::new(HubParts {
             store: side.store.clone(),
             me: super::frame::member(),
             clock: Still::clock(2),
             metrics,
-            settings: Config::defaults().expect("valid defaults").sync,
+            settings: defaults.sync,
+            tombstones_kept: defaults.storage.tombstones_kept,
             members: watch::Sender::default().subscribe(),
             since: watch::Sender::default().subscribe(),
             peers: watch::Sender::default().subscribe(),

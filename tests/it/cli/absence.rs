@@ -51,7 +51,7 @@ async fn status_counts_what_a_member_has_missed_since_it_left() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_value_that_is_let_go_is_a_delete_for_watchers_and_can_be_restored() {
-    let testbed = Testbed::clustered().set("storage.tombstones_kept", "1s");
+    let testbed = Testbed::clustered().dropping_tombstones().set("gossip.forget_after", "1s");
     let stays = testbed.node("n1", &[]).await;
     let mut away = testbed.node("n2", &[&stays]).await;
     away.serves().await;

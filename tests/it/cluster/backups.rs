@@ -26,7 +26,7 @@ async fn read(node: &Node, key: &str) -> u16 {
 #[ignore = "slow"]
 async fn a_node_restored_from_a_backup_resurrects_no_deleted_value() {
     let (testbed, dir) = testbed();
-    let mut cluster = testbed.set("storage.tombstones_kept", "1s").cluster(3).await;
+    let mut cluster = testbed.dropping_tombstones().cluster(3).await;
     for key in ["a", "b"] {
         cluster.nodes[2].client.put(&format!("/kv/{key}"), key).await.expect(201);
     }

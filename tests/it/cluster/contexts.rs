@@ -41,7 +41,8 @@ async fn drop_the_dead(nodes: &[Node], keys: usize) {
 
 /// Starts three nodes with the key `kept` and many keys under `gone`, half of them written by n3.
 async fn three() -> Cluster {
-    let cluster = Testbed::clustered().set("storage.tombstones_kept", "1s").cluster(3).await;
+    let testbed = Testbed::clustered().dropping_tombstones().detecting_failures();
+    let cluster = testbed.set("gossip.forget_after", "1s").cluster(3).await;
     cluster.nodes[0].client.put("/kv/kept", "x").await.expect(201);
     fill(&cluster.nodes[0], "gone/n1", DELETED / 2).await;
     fill(&cluster.nodes[2], "gone/n3", DELETED / 2).await;

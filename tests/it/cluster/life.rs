@@ -19,7 +19,7 @@ fn version(answer: &Answer, joined: &str) -> (u64, std::cmp::Reverse<String>, Uu
 #[tokio::test]
 #[ignore = "slow"]
 async fn through_one_seed_a_node_learns_of_all_and_lists_them() {
-    let testbed = Testbed::clustered().set("storage.tombstones_kept", "1s");
+    let testbed = Testbed::clustered().dropping_tombstones();
     let first = testbed.node("n1", &[]).await;
     let second = testbed.node("n2", &[&first]).await;
     // Join through a node other than the original seed.

@@ -1,6 +1,6 @@
 //! The promises that must hold once everything has healed, and their exact exceptions.
 
-use crate::Setting::{All, Away, Behind, Cloned, NoClock, Scopes, Thief, Withdrawn};
+use crate::Setting::{All, Away, Behind, Cloned, NoClock, Outages, Scopes, Thief, Withdrawn};
 use crate::world::{CAP, KEYS, MEMBERS, Record, SCOPES, THIEF, VAN, World};
 
 /// A set of indexes into [`Ledger::writes`].
@@ -100,6 +100,9 @@ fn judge_key(world: &World, key: usize) -> Verdict {
         return Err("a replaced or deleted value is back");
     }
     let greatest = writes.clone().map(|it| it.record).max_by_key(|it| it.version());
+    if setting == Outages && live(left) & !live(greatest) != 0 {
+        return Err("an older write has undone a delete");
+    }
     if live(left) & !live(greatest) & world.nodes[0].gone != 0 {
         exception = Some("a renumbered write is back");
     } else if setting == Away && live(left) & replaced != 0 {

@@ -74,6 +74,10 @@ enum Rule {
     Report,
     /// A member reports any value that gives way to an older record.
     Older,
+    /// A member keeps a tombstone until the sites have delivered their earlier writes.
+    Hold,
+    /// It goes by what it knew of the sites before its latest session with every member.
+    Round,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,6 +105,8 @@ enum Setting {
     Cloned,
     /// An operator has the first site turn the writes that its scope forbids into reports.
     Withdrawn,
+    /// Members rarely meet, and have room for every tombstone. No scope changes.
+    Outages,
     /// All of these but the thief, and members rarely meet. Lost writes are only counted.
     All,
 }
@@ -118,6 +124,7 @@ fn scripted_fault(dropped: Option<Rule>) -> Option<String> {
         schedule::copied_card,
         schedule::unnoticed_copy,
         schedule::lost_acknowledgement,
+        schedule::overtaking_status,
     ];
     scripts.iter().find_map(|script| Some(format!("{} in a script", script(dropped).err()?)))
 }
@@ -129,7 +136,7 @@ fn the_rules_keep_the_promises() {
     let runs = number("KVS_SIM_SEEDS").unwrap_or(5000);
     for setting in [
         Scopes, Thief, Behind, Away, DiskLoss, Restore, SetBack, NoClock, Disks, Cloned, Withdrawn,
-        All,
+        Outages, All,
     ] {
         let mut exceptions = BTreeMap::<_, u64>::new();
         for seed in first..first + runs {
@@ -170,6 +177,8 @@ fn every_rule_is_needed() {
         (Rule::Mirror, Some(Restore)),
         (Rule::Report, Some(Scopes)),
         (Rule::Older, None),
+        (Rule::Hold, Some(Outages)),
+        (Rule::Round, None),
     ] {
         let fault = match setting {
             None => scripted_fault(Some(rule)),

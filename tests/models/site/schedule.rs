@@ -15,7 +15,7 @@ pub fn play(setting: Setting, dropped: Option<Rule>, seed: u64) -> Verdict {
     let (mut scope, mut synced_at, mut copies) = (SCOPES[0], world.time, Copies::default());
     for _ in 0..40 + pick(300) {
         world.time += if pick(30) == 0 { KEPT + 5 } else { pick(2) as i64 };
-        if !matches!(setting, Behind | All) && world.time - synced_at > KEPT - 6 {
+        if !matches!(setting, Behind | Outages | All) && world.time - synced_at > KEPT - 6 {
             sync_all_members(&mut world);
             synced_at = world.time;
         }
@@ -49,7 +49,7 @@ pub fn play(setting: Setting, dropped: Option<Rule>, seed: u64) -> Verdict {
             26 => flush(&mut world, site),
             27 if pick(2) == 0 => world.over_quota = pick(8) & pick(8),
             27 => visit(&mut world, site, member, setting != Behind && pick(2) == 0),
-            28 => {
+            28 if setting != Outages => {
                 if pick(3) == 0 {
                     let read = pick(8) | pick(8);
                     let write = read & (pick(8) | pick(8));
@@ -312,5 +312,23 @@ pub fn lost_acknowledgement(dropped: Option<Rule>) -> Verdict {
     if world.nodes[0].held[ORDER].is_none() {
         return Err("a key that nobody deleted has vanished");
     }
+    heal_and_judge(world)
+}
+
+/// A site delivers an old write to a hub that lacks the later delete. Its status reaches a member
+/// that has only met that hub before.
+pub fn overtaking_status(dropped: Option<Rule>) -> Verdict {
+    let mut world = World::new(Outages, dropped);
+    world.write(2, ORDER, false);
+    sync_all_members(&mut world);
+    world.sync_members(0, 1);
+    world.write(VAN, ORDER, false);
+    world.time += 10;
+    world.write(2, ORDER, true);
+    world.time += 2 * KEPT;
+    [VAN, THIEF].into_iter().for_each(|site| visit(&mut world, site, 1, false));
+    world.messages.clear();
+    world.sync_members(0, 2);
+    world.sweep(0, ORDER);
     heal_and_judge(world)
 }

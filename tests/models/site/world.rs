@@ -15,6 +15,8 @@ pub const CLONE: usize = VAN + 2;
 pub const NODES: usize = CLONE + 1;
 /// How long a member keeps a tombstone.
 pub const KEPT: i64 = 30;
+/// No clock is further behind.
+const DRIFT: i64 = 5;
 /// The limit on the runs of one site.
 pub const CAP: usize = 3;
 pub const WRITES_MAX: usize = 60;
@@ -81,6 +83,12 @@ pub struct Node {
     high_water: i64,
     /// A site's own scope, or what a member believes the first site's to be.
     pub scope: Scope,
+    /// On a member, the time up to which each site has delivered its writes to some hub.
+    complete_until: [i64; NODES],
+    /// The earliest of those when its present round began, and the members that it has met since.
+    round: (i64, [bool; MEMBERS]),
+    /// It keeps the tombstones from this time on.
+    holds_from: i64,
     /// For the judge: the writes that a member knows of, and those that it knows to be replaced.
     known: Writes,
     pub gone: Writes,
@@ -275,7 +283,11 @@ impl World {
     /// Only members drop tombstones. A site drops one when its hub has.
     pub fn sweep(&mut self, n: usize, key: usize) {
         if n < MEMBERS || !self.obeys(Rule::Keep) {
-            self.nodes[n].held[key].take_if(|it| it.is_tombstone && it.time + KEPT < self.time);
+            // In the other settings, a member may run out of room at any time.
+            let has_room = self.setting == Setting::Outages;
+            let until = if has_room { self.nodes[n].holds_from } else { i64::MAX };
+            let until = until.min(self.time - KEPT);
+            self.nodes[n].held[key].take_if(|it| it.is_tombstone && it.time < until);
         }
     }
 }
@@ -393,6 +405,20 @@ impl World {
             for site in MEMBERS..NODES {
                 self.met[site][peer] |= self.hubs[site] == Some(n);
             }
+            self.advance_round(n, peer);
+        }
+    }
+
+    /// Ends the round of `n` once it has had a session with every member, and begins the next.
+    fn advance_round(&mut self, n: usize, peer: usize) {
+        let sites = if self.obeys(Rule::Hold) { MEMBERS..self.running } else { 0..0 };
+        let until = self.nodes[n].complete_until[sites].iter().copied().fold(self.time, i64::min);
+        let (began, mut met) = self.nodes[n].round;
+        met[peer] = true;
+        self.nodes[n].round.1 = met;
+        if (0..MEMBERS).all(|it| it == n || met[it]) {
+            self.nodes[n].holds_from = if self.obeys(Rule::Round) { began } else { until } - DRIFT;
+            self.nodes[n].round = (until, [false; MEMBERS]);
         }
     }
 }
@@ -542,6 +568,13 @@ impl World {
         };
         if !session.steps.iter().all(|step| matches!(step, Step::Done)) {
             self.sessions[site] = Some(session);
+            return;
+        }
+        let is_waiting =
+            |it: &Record| it.origin == identity(site) && !self.nodes[hub].context.contains(it.dot);
+        if !self.nodes[site].held.iter().flatten().any(is_waiting) {
+            // The status may reach the other members long before the writes do.
+            (0..MEMBERS).for_each(|n| self.nodes[n].complete_until[site] = session.began);
         }
     }
 

@@ -48,6 +48,8 @@ pub struct Replay {
     steps: BTreeMap<Key, Vec<Step>>,
     /// Writes that must never return, and the commit that removed each.
     gone: BTreeMap<Dot, usize>,
+    /// The greatest dead record of each key that this disk was the first to drop.
+    swept: BTreeMap<Key, Version>,
     /// The highest timestamp received from a peer, by the commit that raised it.
     taken: BTreeMap<usize, Timestamp>,
     pub(super) losses: Vec<Loss>,
@@ -168,6 +170,11 @@ impl Audit {
         };
         require(self.writes[&id(new)].header == *new, "whose dot names another write");
         require(!self.replays[slot].gone.contains_key(&new.dot), "which was deleted or replaced");
+        let is_awaited = self.writes[&id(new)].disk.0 < self.rules.never_forgotten
+            && !self.rules.is_short_of_room
+            && self.disks_lost.is_empty();
+        let is_beaten = self.replays[slot].swept.get(key) > Some(&new.version);
+        require(!(is_awaited && is_beaten), "after it dropped the dead record that beats it");
         require(at <= self.shared_time(commit.at), "which is ahead of all clocks but one");
         require(self.agreed_lately(slot, commit.at), "although no other clock agrees with its own");
         self.writes.entry(id(new)).and_modify(|made| made.is_shared = true);
@@ -183,6 +190,7 @@ impl Audit {
         if !self.is_dropped(key, old.version) {
             if self.is_droppable(commit, old) {
                 self.dropped.insert(key.clone(), old.version);
+                self.replays[commit.slot].swept.insert(key.clone(), old.version);
             } else if !self.is_forked(key) {
                 let (slot, now, old) = (commit.slot, commit.now.micros(), described(old));
                 let what = format!("node {slot} let {old} go without a reason at {now}");

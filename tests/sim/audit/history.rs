@@ -1,8 +1,9 @@
 //! Checks the revision history that a node returns.
 
-use kvs_core::model::{Key, Record};
+use kvs_core::model::{Content, Key, Record};
 use kvs_runtime::clock::Source as _;
 use kvs_store::{Outcome, Revision};
+use tokio::time::Instant;
 
 use super::{Audit, described};
 use crate::clock::is_plausible;
@@ -98,7 +99,17 @@ impl Audit {
             held.next() == Some(header)
                 && (0..*touched).all(|_| held.next().is_some_and(|it| it.content == header.content))
         };
-        if !revisions.iter().all(is_next) || (revisions.len() < most && held.next().is_some()) {
+        // A dead record that is held for an absent node loses its history when it is old enough.
+        let is_cut = |it: &Revision| {
+            let died_at = it.header.expires_at.unwrap_or(it.header.version.timestamp);
+            let is_mortal =
+                it.header.expires_at.is_some() || it.header.content == Content::Tombstone;
+            is_mortal
+                && died_at.plus(self.rules.tombstones_kept)
+                    <= self.clocks[slot].furthest(Instant::now())
+        };
+        let may_be_short = revisions.len() == most || revisions.last().is_some_and(is_cut);
+        if !revisions.iter().all(is_next) || (!may_be_short && held.next().is_some()) {
             let shown = revisions.iter().map(|it| (described(&it.header), it.touched));
             let shown: Vec<_> = shown.collect();
             self.violated(Some(key), &format!("node {slot} has a wrong history: {shown:#?}"));

@@ -41,6 +41,8 @@ struct Place {
     held: Option<Header>,
     /// The greatest version that it has held.
     top: Option<Version>,
+    /// The greatest dead record that it was the first to drop.
+    swept: Option<Version>,
     /// The writes that must not return.
     gone: BTreeSet<Uuid>,
 }
@@ -86,6 +88,9 @@ pub struct Audit {
     pub thief: Option<NodeId>,
     /// The sites that have run on more than one disk. One's floor can cover another's writes.
     pub copied: BTreeSet<NodeId>,
+    /// Whether a member may have dropped a dead record before an older write has arrived: a quota
+    /// was tight, a site was told to write elsewhere, or a disk was replaced.
+    pub may_drop_early: bool,
     journal: Journal,
     nodes: usize,
     member_clocks: Vec<Arc<SimClock>>,
@@ -122,6 +127,7 @@ impl Audit {
             granted: BTreeMap::new(),
             thief: None,
             copied: BTreeSet::new(),
+            may_drop_early: false,
             journal: nodes[0].disk.host.journal.clone(),
             nodes: plan.nodes,
             member_clocks: nodes[..plan.founders].iter().map(|node| node.clock.clone()).collect(),
@@ -282,6 +288,8 @@ impl Audit {
         }
         // A value may survive on a member that first hears of it when its tombstone is gone.
         if commit.slot < self.members() && Some(new.version) <= fate.dropped {
+            let is_beaten = Some(new.version) < fate.places[commit.slot].swept;
+            require(!is_beaten || self.may_drop_early, "an older write has undone a delete")?;
             fate.dropped_early = fate.dropped_early.max(Some(new.version));
         }
         Ok(())
@@ -299,7 +307,10 @@ impl Audit {
                 if fate.places[..self.members()].iter().any(|place| place.top < version) {
                     fate.dropped_early = fate.dropped_early.max(version);
                 }
-                fate.dropped = fate.dropped.max(version);
+                if fate.dropped < version {
+                    fate.dropped = version;
+                    fate.places[commit.slot].swept = version;
+                }
             }
             if is_dead || is_explained {
                 return Ok(());
@@ -368,6 +379,7 @@ impl Audit {
     /// Records that a disk was damaged or swapped, and now has these records.
     pub fn disk_replaced(&mut self, slot: usize, mut records: BTreeMap<Key, Header>) {
         self.count("replaced disks");
+        self.may_drop_early = true;
         self.copied.extend(self.seats.get(&slot).map(|seat| seat.id));
         let is_member = slot < self.members();
         for (key, fate) in &mut self.fates {

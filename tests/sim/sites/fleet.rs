@@ -156,6 +156,7 @@ impl Fleet {
         let Some(up) = self.nodes[member].up.as_mut().filter(|up| up.serves()) else { return };
         let Join { name, id, .. } = self.installs[&site].join.clone();
         self.audit.granted.entry(id).or_default().extend(scope_in(&change));
+        self.audit.may_drop_early |= change.write.is_some() || change.quota_bytes.is_some();
         let (hub, store) = (self.hubs[&member].clone(), up.store.clone());
         up.spawn(async move {
             let _ = hub.put(&store, &name, SiteChange { is_new: Some(false), ..change }).await;

@@ -213,6 +213,7 @@ impl Hub {
             protocol,
             hello,
             first_request_at: OnceLock::new(),
+            before_session: Mutex::new(self.clock().instant()),
             authorities: self.authorities(),
             push_queue: PushQueue::default(),
             silence: Mutex::default(),

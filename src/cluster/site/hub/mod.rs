@@ -4,11 +4,13 @@
 //! - `directory` stores which sites exist.
 //! - `status` stores what the members know about each site, and `health` finds problems in it.
 //! - `connection` serves one site, with its `requests` and its `push_queue`.
+//! - `holds` tells the store which tombstones the sites and the other members may still need.
 //! - `site_table` keeps the state that must outlast a connection.
 
 mod connection;
 mod directory;
 mod health;
+mod holds;
 mod push_queue;
 mod requests;
 mod site_table;
@@ -71,6 +73,8 @@ pub struct HubParts {
     pub metrics: Arc<Metrics>,
     /// The `[sync]` settings.
     pub settings: SyncConfig,
+    /// `storage.tombstones_kept`.
+    pub tombstones_kept: Duration,
     /// All members and their states, from gossip.
     pub members: watch::Receiver<Vec<(Member, MemberState)>>,
     /// When each member entered its state.
@@ -397,6 +401,7 @@ impl HubRunner {
             never = hub.run_feed_dispatch(feed) => match never {},
             never = hub.watch_connections() => match never {},
             never = hub.run_status_writer() => match never {},
+            never = hub.run_hold_rounds() => match never {},
             () = accept => {}
             () = note_denials => {}
         }

@@ -314,7 +314,11 @@ async fn finish_session(
     }
     let is_complete = ending == SessionEnd::Complete;
     connection.push_queue.on_session_end(is_complete);
-    hub.change_status(site, |status| status.finish_session(is_complete, hub.clock().now()));
+    let ended = hub.clock().instant();
+    let before = std::mem::replace(&mut *connection.before_session.lock(), ended);
+    let complete_until = is_complete.then(|| hub.clock().now().minus(ended - before));
+    let kept = hub.0.node.tombstones_kept;
+    hub.change_status(site, |it| it.finish_session(complete_until, hub.clock().now(), kept));
     let is_caught_up = connection.has_caught_up(hub);
     // One machine's floor would cover the other's unsent writes.
     let wants_floor =

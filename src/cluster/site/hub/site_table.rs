@@ -33,6 +33,8 @@ pub(super) struct SiteConnection {
     /// The newest protocol that both ends speak.
     pub protocol: u32,
     pub first_request_at: OnceLock<Instant>,
+    /// A time before the site began its present or next session.
+    pub before_session: Mutex<Instant>,
     /// The CAs that the site was told of.
     pub authorities: Vec<CaHash>,
     pub push_queue: PushQueue,

@@ -224,7 +224,7 @@ impl Hub {
     }
 
     /// Returns what each hub knows of a site.
-    fn statuses(&self, site: &SiteRecord) -> Result<Vec<Status>, StorageError> {
+    pub(super) fn statuses(&self, site: &SiteRecord) -> Result<Vec<Status>, StorageError> {
         let mut all = Vec::new();
         for key in self.status_keys(site.number())? {
             all.extend(self.read_status(&key)?);
@@ -299,7 +299,7 @@ impl Hub {
         let status = status.unwrap_or_else(|| unreachable!("the status has been loaded"));
         let old = status.clone();
         change(status);
-        if *status != old {
+        if status.differs_from(old) {
             site_table.unwritten.insert(site.number(), site.clone());
             self.0.status_due.notify_one();
         }

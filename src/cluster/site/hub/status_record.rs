@@ -33,6 +33,12 @@ pub(super) struct Status {
     /// The key that the site last came with, and the hubs that it was given then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<(SiteKey, Vec<HubAddress>)>,
+    /// The site has delivered all the writes that it made before this time, by the hub's clock.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub complete_until: Option<Timestamp>,
+    /// What `complete_until` was when it last caused a write.
+    #[serde(skip)]
+    pub renewed_until: Option<Timestamp>,
     /// If the hub has crashed under the site, a time by which it had. `heard_at` may be hours older.
     #[serde(skip)]
     pub lost_hub_by: Option<Timestamp>,
@@ -63,9 +69,28 @@ impl Status {
         self.error.take_if(|error| error == NEWER_TERMS);
     }
 
-    pub(super) fn finish_session(&mut self, is_complete: bool, now: Timestamp) {
-        if is_complete {
+    /// Whether it is worth writing in place of `old`. Every session moves `complete_until`, so that
+    /// only goes along with other changes.
+    pub(super) fn differs_from(&self, old: Self) -> bool {
+        *self != Self { complete_until: self.complete_until, ..old }
+    }
+
+    /// Takes note of a session's end. `complete_until` is a time before the session, if that was
+    /// complete. The members need that time within a fraction of `tombstones_kept`.
+    pub(super) fn finish_session(
+        &mut self,
+        complete_until: Option<Timestamp>,
+        now: Timestamp,
+        tombstones_kept: Duration,
+    ) {
+        if let Some(until) = complete_until {
             self.error = None;
+            self.complete_until = complete_until;
+            let renew_after = RENEW_AFTER.min(tombstones_kept / 4);
+            if self.renewed_until.is_none_or(|at| until.distance(at) > renew_after) {
+                self.renewed_until = complete_until;
+                self.heard_at = Some(now);
+            }
         }
         if self.heard_at.is_some_and(|at| now.distance(at) > RENEW_AFTER) {
             self.heard_at = Some(now);

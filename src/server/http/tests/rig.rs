@@ -103,6 +103,7 @@ pub(crate) fn hub() -> Arc<Ops> {
         clock: node.clock.clone(),
         metrics: node.metrics.clone(),
         settings: node.config.sync.clone(),
+        tombstones_kept: node.config.storage.tombstones_kept,
         members: node.members.clone(),
         since: tokio::sync::watch::Sender::default().subscribe(),
         peers: node.peers.clone(),

@@ -448,6 +448,7 @@ impl Machine {
         }
         let (store, forgotten) = (self.nodes[0].store().clone(), self.model.forgotten);
         let cost = |uuid, key: Option<&Key>| cost(&store, uuid, key);
+        self.model.drawn = store.clocks().high_water();
         let expected = self.model.ask(request, uuid, cost);
         if self.model.forgotten > forgotten {
             self.count("forgotten");

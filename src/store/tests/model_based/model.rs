@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use uuid::Uuid;
 
+use crate::clocks::hlc::SPREAD_MAX;
 use crate::feed::Cause;
 use crate::{
     CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult, Operation,
@@ -137,6 +138,8 @@ pub(super) struct Model {
     /// The wall clock.
     pub now: Timestamp,
     pub high_water: Timestamp,
+    /// The real store's mark after the present request, which shows what it drew at random.
+    pub drawn: Timestamp,
     /// The part of `high_water` that comes from records, and must survive a restart.
     pub shared_to: Timestamp,
     /// An upper bound on the timestamps of local writes.
@@ -170,6 +173,7 @@ impl Model {
             rules,
             now,
             high_water: Timestamp::ZERO,
+            drawn: Timestamp::ZERO,
             shared_to: Timestamp::ZERO,
             latest: Timestamp::ZERO,
             peer_clock: None,
@@ -516,9 +520,12 @@ impl Model {
         let held = self.records.get(key).map(|held| held.record.header.clone());
         let replaced = held.as_ref().map(|held| held.version.timestamp);
         let replaced = replaced.filter(|at| *at <= self.now.plus(self.rules.clock_drift_max));
-        let timestamp =
+        let mut timestamp =
             self.now.max(self.high_water.next()).max(replaced.unwrap_or_default().next());
         let may_share = self.is_confirmed() && !self.has_skewed_writes();
+        if may_share && self.high_water > self.now {
+            timestamp = timestamp.max(self.drawn.min(self.high_water.plus(SPREAD_MAX)));
+        }
         self.latest = self.latest.max(timestamp);
         let is_shared = may_share || timestamp == self.high_water.next();
         if is_shared {
