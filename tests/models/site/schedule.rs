@@ -322,6 +322,7 @@ pub fn overtaking_status(dropped: Option<Rule>) -> Verdict {
     world.write(2, ORDER, false);
     sync_all_members(&mut world);
     world.sync_members(0, 1);
+    world.time += 10;
     world.write(VAN, ORDER, false);
     world.time += 10;
     world.write(2, ORDER, true);
