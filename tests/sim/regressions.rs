@@ -55,8 +55,8 @@ fn count(outcome: &Outcome, fault: &str) -> u64 {
     outcome.faults.get(fault).copied().unwrap_or_default()
 }
 
-/// A node misses deletes, and the others drop the tombstones. It comes back with its disk, with an
-/// older copy of it, or with an old copy of another node's.
+/// A node misses deletes, and the others have no room for the tombstones. It comes back with its
+/// disk, with an older copy of it, or with an old copy of another node's.
 #[test]
 #[ignore = "slow"]
 fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
@@ -68,6 +68,7 @@ fn what_was_deleted_meanwhile_goes_from_any_disk_that_comes_back() {
         Event::Cloned { at: 2, of: 0, absent },
     ] {
         let mut plan = plan(3, [(at(5), Event::Copied { at: 0 }), (at(7), away)]);
+        plan.dead_bytes_max = 0;
         // With fewer keys, the absent node itself would overwrite almost all of them.
         plan.load = Load { keys: 1000, pause_ms_max: 50, ..LOAD };
         let audited = run(plan).audited;

@@ -70,8 +70,12 @@ impl Script {
         for number in 0..orders {
             self.write_at(0, order(number), Change::Delete).await;
         }
+        // The members would hold the tombstones for a site that may write their keys.
+        self.fleet.change_site(0, SITE, scope(&["config", "shop"], &["shared"]));
         let are_gone = |it: &Fleet| MEMBERS.iter().all(|slot| orders_on(it, *slot) == 0);
         self.fleet.until("the tombstones are gone", are_gone).await;
+        self.fleet.change_site(0, SITE, scope(&["config"], &["shared", "shop"]));
+        self.fleet.pass(SECOND).await;
         self.fleet.heal_and_judge().await;
         assert_eq!((orders_on(&self.fleet, 0), self.reports()), (0, 0));
         assert!(MEMBERS.iter().all(|member| self.fleet.runs(*member, SITE).len() < 17));

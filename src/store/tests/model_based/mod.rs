@@ -448,7 +448,11 @@ impl Machine {
         }
         let (store, forgotten) = (self.nodes[0].store().clone(), self.model.forgotten);
         let cost = |uuid, key: Option<&Key>| cost(&store, uuid, key);
-        self.model.drawn = store.clocks().high_water();
+        let from =
+            FeedPosition { position: self.model.feed.len() as u64, ..store.feed().position() };
+        let later = store.feed().read(from, usize::MAX).map_err(text)?.unwrap_or_default();
+        self.model.drawn =
+            later.iter().map(|it| (it.header.dot, it.header.version.timestamp)).collect();
         let expected = self.model.ask(request, uuid, cost);
         if self.model.forgotten > forgotten {
             self.count("forgotten");

@@ -138,8 +138,8 @@ pub(super) struct Model {
     /// The wall clock.
     pub now: Timestamp,
     pub high_water: Timestamp,
-    /// The real store's mark after the present request, which shows what it drew at random.
-    pub drawn: Timestamp,
+    /// The timestamps of the real store's latest writes, which may be partly random.
+    pub drawn: BTreeMap<Dot, Timestamp>,
     /// The part of `high_water` that comes from records, and must survive a restart.
     pub shared_to: Timestamp,
     /// An upper bound on the timestamps of local writes.
@@ -173,7 +173,7 @@ impl Model {
             rules,
             now,
             high_water: Timestamp::ZERO,
-            drawn: Timestamp::ZERO,
+            drawn: BTreeMap::new(),
             shared_to: Timestamp::ZERO,
             latest: Timestamp::ZERO,
             peer_clock: None,
@@ -523,8 +523,9 @@ impl Model {
         let mut timestamp =
             self.now.max(self.high_water.next()).max(replaced.unwrap_or_default().next());
         let may_share = self.is_confirmed() && !self.has_skewed_writes();
-        if may_share && self.high_water > self.now {
-            timestamp = timestamp.max(self.drawn.min(self.high_water.plus(SPREAD_MAX)));
+        let drawn = self.drawn.get(&Dot::new(self.actor, self.counter + 1));
+        if let Some(drawn) = drawn.filter(|_| may_share && self.high_water > self.now) {
+            timestamp = timestamp.max(self.high_water.plus(SPREAD_MAX).min(*drawn));
         }
         self.latest = self.latest.max(timestamp);
         let is_shared = may_share || timestamp == self.high_water.next();
