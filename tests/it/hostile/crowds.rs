@@ -243,3 +243,23 @@ async fn slow_readers_on_loopback_leave_room_for_small_answers() {
         node.client.get(path).await.expect(200);
     }
 }
+
+#[tokio::test]
+async fn refused_clients_that_go_on_sending_keep_no_place() {
+    let node = Testbed::alone().set("limits.connections_max", 8).node("n1", &[]).await;
+    let too_large = raw::head("PUT", "/kv/a", &["Content-Length: 1000000000"]);
+    let mut refused: Vec<TcpStream> = Vec::new();
+    for head in [too_large.as_str(), "no request\r\n\r\n"].repeat(50) {
+        let mut stream = connect(&node).await;
+        stream.write_all(head.as_bytes()).await.expect("it takes it");
+        raw::read_to_end(&mut stream).await;
+        refused.push(stream);
+        for stream in &mut refused {
+            // The node has closed most of them.
+            let _ = stream.write_all(b"x").await;
+        }
+        // The limit allows for 32 more that are closing.
+        let open = node.client.metric("kvs_http_connections", &[]).await;
+        assert!(open <= 8 + 32, "{open}");
+    }
+}

@@ -3,6 +3,9 @@
 //! At a limit, the connection that has been idle longest is evicted, so unused connections cannot
 //! lock out new clients. If none is idle, the new connection is *surplus* and gets a single
 //! response: the usual one for `/health/*`, and `overloaded` for anything else.
+//!
+//! An evicted connection needs a moment to close, and stays if a request arrives first. So each
+//! limit has a small allowance for those, and beyond it a place is free only once it is closed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -23,6 +26,8 @@ use kvs_runtime::telemetry::Metrics;
 /// Surplus connections allowed on top of `limits.connections_max`.
 pub(crate) const SURPLUS_MAX: usize = 64;
 const SURPLUS_PER_ADDRESS_MAX: usize = 16;
+/// How many evicted connections that are still open may exceed a limit.
+const CLOSING_MAX: usize = 32;
 /// How long a client may spend on a request head before it can be evicted.
 const HEAD_WAIT_MIN: Duration = Duration::from_secs(1);
 
@@ -106,15 +111,16 @@ fn make_room(
     group: impl Fn(&ConnectionState) -> bool,
 ) -> bool {
     let served = || open.values().filter(|conn| !conn.is_surplus && group(conn));
-    let evicted = served().filter(|conn| conn.status().is_evicted);
+    let staying = || served().filter(|conn| !conn.status().is_evicted).count();
+    let fits = || staying() < max && served().count() < max + CLOSING_MAX;
     // Skip the scan when the total is below the limit.
-    if open.len() < max || evicted.count() + max > served().count() {
+    if open.len() < max || fits() {
         return true;
     }
     // Retry, because the chosen connection may have just received a request.
     for _ in 0..3 {
         match longest_in(Phase::Idle, served()) {
-            Some((conn, status)) if conn.evict(status) => return true,
+            Some((conn, status)) if conn.evict(status) && staying() < max => return fits(),
             Some(_) => {}
             None => break,
         }
@@ -183,6 +189,22 @@ mod tests {
         assert_eq!(surplus.iter().flatten().count(), SURPLUS_PER_ADDRESS_MAX);
         for other in ["2001:db8:0:1::1", "192.0.2.1", "127.0.0.1"] {
             assert!(!from(other).unwrap().conn.is_surplus, "{other}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn evicted_connections_that_stay_open_do_not_lift_the_limit() {
+        for is_withdrawn in [false, true] {
+            let connections = connections(100);
+            let mut slots: Vec<ConnectionSlot> = Vec::new();
+            while let Some(slot) = connections.register("192.0.2.1".parse().unwrap()) {
+                if is_withdrawn {
+                    slots.iter().filter(|it| is_evicted(it)).for_each(|it| it.conn.on_read());
+                }
+                slots.push(slot);
+                assert!(slots.len() <= 2 + CLOSING_MAX + SURPLUS_PER_ADDRESS_MAX);
+            }
+            assert!(!register(&connections).conn.is_surplus);
         }
     }
 

@@ -262,6 +262,7 @@ impl Server {
             // Dropping the transport resets the connection.
             return;
         }
+        let is_crowded = io.conn.is_surplus || io.conn.status().is_evicted;
         if let Some(error) = error {
             if matches!(error.code, Code::BadRequest | Code::RequestTimeout) {
                 self.ops.metrics().http_bad_connections.inc();
@@ -277,11 +278,15 @@ impl Server {
         let drain = if self.stop.is_cancelled() && (was_active || has_pending_input(stream)) {
             Some(BRIEF_DRAIN)
         } else if conn.has_unread_input() {
-            Some(if conn.is_surplus { BRIEF_DRAIN } else { DRAIN_WAIT })
+            Some(if is_crowded { BRIEF_DRAIN } else { DRAIN_WAIT })
         } else {
             None
         };
-        lingering_close(stream, drain).await;
+        tokio::select! {
+            biased;
+            () = lingering_close(stream, drain) => {}
+            () = conn.evicted_while_closing(), if !is_crowded => {}
+        }
     }
 
     /// Serializes the response to a request whose head is incomplete, or that lacks TLS.

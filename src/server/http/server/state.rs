@@ -154,6 +154,15 @@ impl ConnectionState {
         }
     }
 
+    /// Completes when a connection that only discards input any more is evicted.
+    pub(super) async fn evicted_while_closing(&self) {
+        // Whatever it was reading is of no use now, so it is the first that can go.
+        self.transition(Phase::ReadingHead, Phase::Idle);
+        while !self.status().is_evicted {
+            self.eviction.notified().await;
+        }
+    }
+
     /// Whether the client may still be sending its last request.
     pub(super) fn has_unread_input(&self) -> bool {
         !matches!(*self.unread.lock(), Unread::Nothing)
