@@ -112,6 +112,12 @@ impl Text {
     }
 }
 
+#[cfg(test)]
+thread_local! {
+    /// How many tokens this thread has skipped, which tests take for the work done.
+    pub(super) static SKIPPED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
 /// A cursor over syntactically valid JSON. On invalid input the results are meaningless, but every
 /// method still terminates and stays in bounds.
 #[derive(Clone)]
@@ -177,6 +183,8 @@ impl<'a> Cursor<'a> {
     pub(super) fn skip(&mut self, long: &[Range<u32>]) {
         let mut depth = 0_usize;
         loop {
+            #[cfg(test)]
+            SKIPPED.set(SKIPPED.get() + 1);
             let next = self.peek();
             if matches!(next, b'[' | b'{')
                 && let Ok(at) = long.binary_search_by_key(&offset(self.at), |known| known.start)

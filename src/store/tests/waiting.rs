@@ -271,3 +271,22 @@ async fn a_reader_compares_outside_the_queue_of_writes_and_sees_one_moment() {
     assert_eq!(failed, [0]);
     assert_eq!(results[0].entry_mut().unwrap().body.as_deref(), Some(&[2; 100][..]));
 }
+
+#[tokio::test]
+async fn a_small_comparison_does_not_wait_for_large_ones() {
+    let opened = Opened::new(Arc::new(Memory::default()), &Fixed::new(START, 1));
+    let store = &opened.store;
+    let swap = async |value: &[u8]| {
+        store.write(put("k", value)).await.unwrap();
+        let expected =
+            Expected::Json(kvs_core::model::json::Text::new(value.to_vec().into()).unwrap());
+        store.write(crate::testing::expecting(put("k", b"new"), expected)).await.unwrap();
+    };
+    let all_busy = store.shared.comparisons.acquire_many(2).await.unwrap();
+    soon(swap(b"1")).await;
+    let large = vec![b'1'; 1 << 20];
+    let mut large = std::pin::pin!(swap(&large));
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut large).await.is_err());
+    drop(all_busy);
+    soon(large).await;
+}

@@ -25,31 +25,73 @@ pub(super) fn slice(text: &str, range: Range<usize>) -> &str {
 
 /// Iterates over the object or array that starts at offset `at`.
 fn parts(text: &str, at: usize) -> impl Iterator<Item = Part<'_>> {
-    let mut cursor = Cursor::new(text);
-    cursor.at = at;
-    let end = if cursor.peek() == b'{' { b'}' } else { b']' };
-    cursor.at += 1;
+    let mut parts = Parts::new(text, at);
     std::iter::from_fn(move || {
-        if !cursor.more(end) {
-            return None;
-        }
-        let start = cursor.at;
-        let name = decoded(if end == b'}' { cursor.name() } else { "" });
-        // This skips the whitespace, which is not part of the value.
-        cursor.peek();
-        let value_start = cursor.at;
-        cursor.skip(&[]);
-        Some(Part { name, start, value: value_start..cursor.at })
+        let mut part = parts.next_start()?;
+        part.value.end = parts.skip_value();
+        Some(part)
     })
 }
 
-/// Looks up one pointer segment in the value that starts at offset `at`.
-fn child<'a>(text: &'a str, at: usize, segment: &str) -> Option<Part<'a>> {
-    match text.as_bytes().get(at)? {
-        b'{' => parts(text, at).find(|part| part.name == segment),
-        b'[' => parts(text, at).nth(index(segment)?),
-        _ => None,
+/// A position within an object or an array.
+struct Parts<'a> {
+    cursor: Cursor<'a>,
+    end: u8,
+}
+
+impl<'a> Parts<'a> {
+    fn new(text: &'a str, at: usize) -> Self {
+        let mut cursor = Cursor::new(text);
+        cursor.at = at;
+        let end = if cursor.peek() == b'{' { b'}' } else { b']' };
+        cursor.at += 1;
+        Self { cursor, end }
     }
+
+    /// Moves to the value of the next part, whose range stays empty.
+    fn next_start(&mut self) -> Option<Part<'a>> {
+        let Self { cursor, end } = self;
+        if !cursor.more(*end) {
+            return None;
+        }
+        let start = cursor.at;
+        let name = decoded(if *end == b'}' { cursor.name() } else { "" });
+        // This skips the whitespace, which is not part of the value.
+        cursor.peek();
+        Some(Part { name, start, value: cursor.at..cursor.at })
+    }
+
+    /// Moves past that value, and returns its end.
+    fn skip_value(&mut self) -> usize {
+        self.cursor.skip(&[]);
+        self.cursor.at
+    }
+}
+
+/// Follows a path from the value that starts at offset `at`. Only the end of the last level is
+/// looked for, so the text is read once at any depth.
+fn descend_from<'a>(text: &'a str, at: usize, path: &[String]) -> Option<Part<'a>> {
+    let (mut at, mut found) = (at, None);
+    for segment in path {
+        let wanted = match text.as_bytes().get(at)? {
+            b'{' => None,
+            b'[' => Some(index(segment)?),
+            _ => return None,
+        };
+        let mut parts = Parts::new(text, at);
+        for position in 0.. {
+            let part = parts.next_start()?;
+            if wanted.map_or(part.name == *segment, |wanted| wanted == position) {
+                at = part.value.start;
+                found = Some((part, parts));
+                break;
+            }
+            parts.skip_value();
+        }
+    }
+    let (mut part, mut parts) = found?;
+    part.value.end = parts.skip_value();
+    Some(part)
 }
 
 /// Parses an array index. RFC 6901 forbids signs and leading zeros.
@@ -58,8 +100,10 @@ fn index(segment: &str) -> Option<usize> {
 }
 
 fn descend<'a>(text: &'a str, path: &[String]) -> Option<Part<'a>> {
-    let root = Part { name: Cow::default(), start: 0, value: 0..text.len() };
-    path.iter().try_fold(root, |parent, segment| child(text, parent.value.start, segment))
+    if path.is_empty() {
+        return Some(Part { name: Cow::default(), start: 0, value: 0..text.len() });
+    }
+    descend_from(text, 0, path)
 }
 
 fn existing<'a>(text: &'a str, at: &Pointer) -> Result<Part<'a>, String> {
@@ -82,8 +126,8 @@ pub(super) fn add(text: &mut String, to: &Pointer, value: &str) -> Result<(), St
     let end = slice(text, 0..parent.end - 1).trim_end().len();
     let comma = if end == parent.start + 1 { "" } else { "," };
     let appends = || segment == "-" || index(segment) == Some(parts(text, parent.start).count());
-    let (range, new) = match (text.as_bytes().get(parent.start), child(text, parent.start, segment))
-    {
+    let child = descend_from(text, parent.start, std::slice::from_ref(segment));
+    let (range, new) = match (text.as_bytes().get(parent.start), child) {
         (Some(b'{'), Some(member)) => (member.value, value.to_owned()),
         (Some(b'{'), None) => (end..end, format!("{comma}{}:{value}", Value::from(&**segment))),
         (Some(b'['), Some(next)) => (next.start..next.start, format!("{value},")),
@@ -117,7 +161,7 @@ pub(super) fn merge(
     patch: &str,
     allowance: &mut Allowance,
 ) -> Result<String, PatchError> {
-    allowance.charge(0, text.len().saturating_add(patch.len()))?;
+    allowance.charge_work(0, text.len().saturating_add(patch.len()))?;
     if !patch.starts_with('{') {
         return Ok(patch.to_owned());
     }

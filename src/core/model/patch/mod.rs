@@ -87,11 +87,15 @@ pub enum PatchError {
 }
 
 impl Allowance {
-    /// Charges operation `at` for one pass over `bytes` bytes.
+    /// Charges operation `at` for one pass over a value of `bytes` bytes.
     fn charge(&mut self, at: usize, bytes: usize) -> Result<(), PatchError> {
         if bytes > self.value_bytes_max {
             return Err(PatchError::TooLarge);
         }
+        self.charge_work(at, bytes)
+    }
+
+    fn charge_work(&mut self, at: usize, bytes: usize) -> Result<(), PatchError> {
         let left = self.work_bytes.checked_sub(bytes);
         self.work_bytes = left.ok_or(PatchError::TooMuchWork(at))?;
         Ok(())
@@ -119,8 +123,7 @@ impl Patch {
     ) -> Result<String, PatchError> {
         let old = std::str::from_utf8(value.unwrap_or(b"{}")).map_err(|_| PatchError::NotJson)?;
         // Skip the size check here: the value may have been stored under a higher limit.
-        let work_bytes = allowance.work_bytes.checked_sub(old.len());
-        allowance.work_bytes = work_bytes.ok_or(PatchError::TooMuchWork(0))?;
+        allowance.charge_work(0, old.len())?;
         json::check(old.as_bytes()).map_err(|_| PatchError::NotJson)?;
         let mut text = old.trim().to_owned();
         let last = match self {

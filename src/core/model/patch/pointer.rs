@@ -4,7 +4,11 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::Invalid;
+use crate::model::json::DEPTH_MAX;
+use crate::model::{Invalid, shown};
+
+/// An error shows this many segments of a pointer.
+const SHOWN_MAX: usize = 16;
 
 /// A path of member names and array indexes. The empty path refers to the whole value.
 ///
@@ -16,7 +20,7 @@ impl Pointer {
     /// Parses a pointer.
     ///
     /// # Errors
-    /// Fails if the leading `/` is missing or an escape is invalid.
+    /// Fails if the leading `/` is missing, an escape is invalid, or no value can be that deep.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
         if text.is_empty() {
             return Ok(Self(Vec::new()));
@@ -26,6 +30,9 @@ impl Pointer {
              `~1`",
         );
         let segments = text.strip_prefix('/').ok_or(rule)?.split('/');
+        if segments.clone().nth(DEPTH_MAX).is_some() {
+            return Err(Invalid("a pointer can have at most 128 levels, like a JSON value"));
+        }
         segments.map(unescape).collect::<Option<_>>().map(Self).ok_or(rule)
     }
 
@@ -55,11 +62,14 @@ fn unescape(segment: &str) -> Option<String> {
     Some(text)
 }
 
+/// Shortens the pointer for an error message.
 impl fmt::Display for Pointer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for segment in &self.0 {
-            write!(f, "/{}", segment.replace('~', "~0").replace('/', "~1"))?;
+        for segment in self.0.iter().take(SHOWN_MAX) {
+            let start = shown(segment);
+            let cut = if start.len() < segment.len() { "..." } else { "" };
+            write!(f, "/{}{cut}", start.replace('~', "~0").replace('/', "~1"))?;
         }
-        Ok(())
+        f.write_str(if self.0.len() > SHOWN_MAX { "/..." } else { "" })
     }
 }

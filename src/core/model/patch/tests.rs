@@ -238,3 +238,39 @@ fn a_merge_removes_replaces_and_adds_members_wherever_they_are() {
     let merged = Patch::Merge(text(&large)).apply(None, &mut allowance);
     assert!(merged.is_ok_and(|merged| merged == large), "the cost must be linear");
 }
+
+#[test]
+fn an_operation_costs_the_same_at_any_depth() {
+    let work = |op: &str, depth: usize| {
+        let value =
+            format!("{}[{}0]{}", "{\"a\":".repeat(depth), "0,".repeat(10_000), "}".repeat(depth));
+        let path = "/a".repeat(depth);
+        let patch = format!(r#"[{{"op":"{op}","from":"{path}/1","path":"{path}/0","value":0}}]"#);
+        json::SKIPPED.set(0);
+        operations(&patch).apply(Some(value.as_bytes()), &mut plenty()).unwrap();
+        json::SKIPPED.get()
+    };
+    for op in ["add", "remove", "replace", "move", "copy", "test"] {
+        assert!(work(op, 120) < 2 * work(op, 1) + 1000, "{op}");
+    }
+}
+
+#[test]
+fn a_pointer_is_no_deeper_than_a_value_and_an_error_shortens_it() {
+    assert!(Pointer::parse(&"/a".repeat(json::DEPTH_MAX)).is_ok());
+    assert!(Pointer::parse(&"/a".repeat(json::DEPTH_MAX + 1)).is_err());
+    let path = format!("/{}", "a".repeat(10_000)).repeat(100);
+    let patch = operations(&format!(r#"[{{"op":"remove","path":"{path}"}}]"#));
+    assert!(patch.apply(None, &mut plenty()).unwrap_err().to_string().len() < 2000);
+}
+
+#[test]
+fn only_the_result_of_a_merge_has_to_fit() {
+    let value = |letter: &str| format!(r#"{{"a":"{}"}}"#, letter.repeat(900));
+    let merge = |patch: &str| {
+        let mut allowance = Allowance { value_bytes_max: 1000, ..plenty() };
+        Patch::Merge(text(patch)).apply(Some(value("x").as_bytes()), &mut allowance)
+    };
+    assert_eq!(merge(&value("y")), Ok(value("y")));
+    assert_eq!(merge(&value("y").replace('a', "b")), Err(PatchError::TooLarge));
+}

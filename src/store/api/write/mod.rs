@@ -31,6 +31,8 @@ use prefetch::Prefetch;
 /// After this many stale comparisons the writer compares the values itself, so that a busy key
 /// cannot starve a client.
 const COMPARE_ROUNDS_MAX: u32 = 3;
+/// Comparing values of this total size takes about a millisecond, and so waits for no larger job.
+const UNQUEUED_BYTES_MAX: u64 = 128 << 10;
 
 impl Store {
     /// Applies a write, which is durable when this returns `Ok`. Dropping the future does not undo
@@ -188,26 +190,55 @@ impl Store {
         response.map_err(writer_failed)?
     }
 
+    /// Evaluates conditions on values. Only those that are much work wait in the `queue`.
     async fn compare(
         &self,
         queue: &Semaphore,
         conditions: Vec<(Key, Condition)>,
     ) -> Result<Vec<Comparison>, WriteError> {
+        let conditions = Arc::new(conditions);
+        let attempt = |is_queued| {
+            let conditions = conditions.clone();
+            self.blocking(move |store| store.compare_now(&conditions, is_queued))
+        };
+        if let Some(comparisons) = attempt(false).await? {
+            return Ok(comparisons);
+        }
         let _permit = queue.acquire().await;
-        self.blocking(move |store| {
-            let mut budget = InspectionLimit::new(store.shared.settings.compared_bytes_max, None);
+        Ok(attempt(true).await?.unwrap_or_else(|| unreachable!("it has had its turn")))
+    }
+
+    /// Returns `None` if the request has to be queued first. May block.
+    fn compare_now(
+        &self,
+        conditions: &[(Key, Condition)],
+        is_queued: bool,
+    ) -> Result<Option<Vec<Comparison>>, WriteError> {
+        let mut budget = InspectionLimit::new(self.shared.settings.compared_bytes_max, None);
+        if is_queued {
             budget.patch_bytes = PATCH_WORK_BYTES;
-            let compare = |(key, condition): &(Key, Condition)| {
-                let live = store.shared.live_with_value(key)?;
-                let live = live.map(|(stored, body)| Stored { body: Body::Inline(body), ..stored });
-                // A patch that is too much work must not wait, but be executed and rejected.
-                let holds =
-                    decide::evaluate(live.as_ref(), condition, &mut budget)? != Evaluation::Fails;
-                Ok(Comparison { with: live.map(|stored| stored.header.hash()), holds })
-            };
-            conditions.iter().map(compare).collect()
-        })
-        .await
+        }
+        let mut bytes = 0;
+        let mut comparisons = Vec::new();
+        for (key, condition) in conditions {
+            if !is_queued {
+                let size = self.shared.live_record(key)?.map_or(0, |it| it.header.content.size());
+                bytes += size;
+                if bytes > UNQUEUED_BYTES_MAX {
+                    return Ok(None);
+                }
+            }
+            let live = self.shared.live_with_value(key)?;
+            let live = live.map(|(stored, body)| Stored { body: Body::Inline(body), ..stored });
+            let evaluation = decide::evaluate(live.as_ref(), condition, &mut budget)?;
+            if evaluation == Evaluation::Unknown && !is_queued {
+                return Ok(None);
+            }
+            // A patch that is too much work must not wait, but be executed and rejected.
+            let holds = evaluation != Evaluation::Fails;
+            comparisons.push(Comparison { with: live.map(|stored| stored.header.hash()), holds });
+        }
+        Ok(Some(comparisons))
     }
 
     async fn prepare_patches(&self, txn: &mut Txn) -> Result<(), WriteError> {
