@@ -3,15 +3,17 @@
 import json
 import random
 import re
+import socket
 import ssl
 import subprocess
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from http.client import HTTPSConnection
 from pathlib import Path
-from threading import Event
+from threading import Event, Thread
+from uuid import uuid4
 
 import pytest
 from rig import PATIENCE, Cluster, eventually, free_port
@@ -43,11 +45,16 @@ class Caddy:
         cluster.start_server(["caddy", "run"], self.port, homes)
 
     @contextmanager
-    def open(self, method, path, body=None, headers=None, source="127.0.0.1"):
+    def send(self, method, path, body=None, headers=None, source="127.0.0.1"):
         usual = {"authorization": f"Bearer {self.cluster.admin}"} if self.cluster.admin else {}
         options = {"context": self.tls, "timeout": PATIENCE, "source_address": (source, 0)}
         with closing(HTTPSConnection("localhost", self.port, **options)) as connection:
             connection.request(method, path, body, {**usual, **(headers or {})})
+            yield connection
+
+    @contextmanager
+    def open(self, *arguments, **options):
+        with self.send(*arguments, **options) as connection:
             yield connection.getresponse()
 
     def request(self, *arguments, **options):
@@ -72,7 +79,9 @@ def cluster(request):
 @pytest.fixture
 def caddy(cluster):
     caddy = Caddy(cluster)
+    # Reads and writes have separate health checks.
     eventually("Caddy forwards", lambda: caddy.request("GET", "/health/ready").status == 200)
+    eventually("Caddy forwards writes", lambda: caddy.put("/kv/ready", "1") in (200, 201))
     return caddy
 
 
@@ -116,6 +125,67 @@ def test_watch_events_are_not_buffered(caddy):
     with caddy.open("GET", "/watch/live/") as events:
         assert caddy.put("/kv/live/a", "1") == 201
         eventually("the event arrives", lambda: b"live/a" in events.readline())
+
+
+def waiting_writes(node):
+    return int(re.search(rb"^kvs_store_parked (\d+)", node.get("/metrics").body, re.M)[1])
+
+
+def test_a_client_that_gives_up_does_not_get_the_lock(caddy):
+    first = caddy.cluster.nodes[0]
+    assert caddy.put("/kv/lock", '"holder"') == 201
+    first.reads("lock", '"holder"')
+    with caddy.send("PUT", "/kv/lock?wait=5m", "waiter", {"if-none-match": "*"}):
+        eventually("it waits", lambda: waiting_writes(first))
+    eventually("the wait ends", lambda: not waiting_writes(first))
+    assert caddy.request("DELETE", "/kv/lock").status == 200
+    assert caddy.request("GET", "/kv/lock").status == 404
+
+
+class Cable:
+    """Leads to a node. Unlike a dying process, it always stops listening before it hangs up."""
+
+    def __init__(self, node):
+        self.sockets = [socket.create_server(("127.0.0.1", 0))]
+        self.address = f"127.0.0.1:{self.sockets[0].getsockname()[1]}"
+        Thread(target=self.accept, args=[node.port], daemon=True).start()
+
+    def accept(self, port):
+        with suppress(OSError):
+            while True:
+                ends = [self.sockets[0].accept()[0], socket.create_connection(("127.0.0.1", port))]
+                self.sockets += ends
+                for pair in [ends, ends[::-1]]:
+                    Thread(target=self.copy, args=pair, daemon=True).start()
+
+    def copy(self, source, target):
+        with suppress(OSError):
+            while data := source.recv(65536):
+                target.sendall(data)
+
+    def cut(self):
+        for one in self.sockets:
+            with one, suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+
+
+def test_a_delete_whose_node_dies_is_not_repeated_on_another(cluster):
+    first, second, _ = cluster.nodes
+    cable = Cable(first)
+    first.address = cable.address
+    caddy = Caddy(cluster)
+    # Only the second node has the key, so the delete waits on the first.
+    first.cut()
+    second.put("/kv/doc", "1")
+    # Go repeats a request only if its connection has been used before.
+    is_written = lambda: caddy.put("/kv/other", "1") < 300 and first.get("/kv/other").status == 200
+    eventually("Caddy writes to the first node", is_written)
+    headers = {"if-match": "*", "idempotency-key": str(uuid4())}
+    with caddy.send("DELETE", "/kv/doc?wait=5m", None, headers) as connection:
+        eventually("it waits", lambda: waiting_writes(first))
+        cable.cut()
+        assert connection.getresponse().status == 502
+    assert second.get("/kv/doc").status == 200
 
 
 def test_a_site_syncs(caddy):
@@ -170,12 +240,9 @@ def test_the_last_node_serves_all_but_strong_keys(caddy):
     last.reads("doc", "1")
     second.kill()
     first.kill()
-    written = 0
     for _ in range(50):
         assert caddy.request("GET", "/kv/doc").body == b"1"
-        written += caddy.put("/kv/after", "1") in (200, 201)
-    # A write may meet a kept connection to a node that has died.
-    assert written >= 45
+    eventually("writes fail over", lambda: caddy.put("/kv/after", "1") in (200, 201))
     for _ in range(2):
         assert caddy.request("GET", "/kv/strong/a").status == 503
         assert caddy.request("GET", "/kv/doc").status == 200, "one client's error failed another"
