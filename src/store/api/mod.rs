@@ -30,7 +30,7 @@ use crate::engine::{Engine, Family, OpenError};
 use crate::shared::Shared;
 use crate::state::{Author, Identity};
 use crate::types::{Counts, Settings, WriteError};
-use crate::write::job::{Job, respond};
+use crate::write::job::{Job, Probe, respond};
 use crate::write::writer::Writer;
 use kvs_runtime::blocking;
 use kvs_runtime::clock::Clock;
@@ -51,7 +51,9 @@ pub struct Store {
     /// Whether this handle's writes repeat an attempt that may have reached some node.
     is_retry: bool,
     /// See [`Self::cancel_if`].
-    is_cancelled: Option<Arc<dyn Fn() -> bool + Send + Sync>>,
+    is_cancelled: Option<Probe>,
+    /// See [`Self::drop_on_hang_up`].
+    has_hung_up: Option<Probe>,
 }
 
 impl std::fmt::Debug for Store {
@@ -82,6 +84,7 @@ impl Store {
             may_be_shed: true,
             is_retry: false,
             is_cancelled: None,
+            has_hung_up: None,
         };
         Ok((store, writer))
     }
@@ -118,6 +121,14 @@ impl Store {
     #[must_use]
     pub fn cancel_if(self, is_cancelled: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { is_cancelled: Some(Arc::new(is_cancelled)), ..self }
+    }
+
+    /// Returns a handle whose requests with a uuid are dropped if their client `has_hung_up`,
+    /// because the client may have made a newer write elsewhere since. The writer asks just before
+    /// it runs such a request, which then fails with [`WriteError::ShuttingDown`].
+    #[must_use]
+    pub fn drop_on_hang_up(self, has_hung_up: impl Fn() -> bool + Send + Sync + 'static) -> Self {
+        Self { has_hung_up: Some(Arc::new(has_hung_up)), ..self }
     }
 
     /// Waits until a repair has cost the data its id or its context. This store then stays closed,

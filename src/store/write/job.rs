@@ -14,6 +14,8 @@ use crate::types::{RequestId, Txn, TxnDone, Write, WriteError};
 use kvs_core::model::{Condition, Key, Receipt};
 
 pub(crate) type ResultSender<T> = oneshot::Sender<Result<T, WriteError>>;
+/// Asks a question about a request's client. Must not block.
+pub(crate) type Probe = Arc<dyn Fn() -> bool + Send + Sync>;
 /// Counts a finished job by kind and outcome.
 type Count<'a> = dyn FnMut(&'static str, &'static str) + 'a;
 /// Sends a job's result. The writer calls it after the commit, with the error if that failed.
@@ -37,6 +39,8 @@ pub(crate) struct ClientRequest {
     pub action: Action,
     /// Set if the client supplied a uuid.
     pub id: Option<RequestId>,
+    /// Set if the request must be dropped once its client has hung up.
+    pub has_hung_up: Option<Probe>,
     /// If `None`, the writer compares values itself.
     pub comparisons: Option<Vec<Comparison>>,
     pub author: Option<Arc<Author>>,
@@ -68,6 +72,12 @@ impl ClientRequest {
         batch: &mut WriteBatch<'_>,
         responses: &mut Vec<HeldResponse>,
     ) -> bool {
+        // The process can stall at any earlier point. From here on, a stall does no harm, because
+        // the batch has read its clock, and no newer write can be merged before this one.
+        if self.has_hung_up.as_ref().is_some_and(|has_hung_up| has_hung_up()) {
+            self.reject(WriteError::ShuttingDown);
+            return false;
+        }
         batch.author = self.author;
         let limit = batch.shared.settings.compared_bytes_max;
         let budget = &mut InspectionLimit::new(limit, self.comparisons.as_deref());

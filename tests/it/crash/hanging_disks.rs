@@ -3,9 +3,11 @@
 use futures_util::future::join_all;
 use reqwest::Method;
 use serde_json::json;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::TcpStream;
 
 use crate::support::stalls::Stalls;
-use crate::support::{Node, SOON, Testbed, ensure, eventually};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, raw};
 
 /// Large enough to be stored in a blob file.
 fn document(key: &str) -> String {
@@ -85,6 +87,40 @@ async fn a_node_whose_reads_hang_passes_no_health_check() {
         stalls.hold_syncs(false);
     };
     tokio::join!(node.client.put("/kv/a", "new"), meanwhile).0.expect(200);
+}
+
+/// Such a client may have made a newer write on another node.
+#[tokio::test]
+async fn a_write_with_a_uuid_is_dropped_if_its_client_hangs_up_while_it_is_queued() {
+    let Some((node, stalls)) = start(&Testbed::alone()).await else { return };
+    let uuid = "Idempotency-Key: 7c7f3f1e-62a4-4f0f-9f5e-0a4d5f3f6b11";
+    let txn = r#"{"success":[{"put":{"key":"txn","text":"late"}}]}"#;
+    node.client.put("/kv/delete", "kept").await.expect(201);
+    stalls.hold_syncs(true);
+    let meanwhile = async {
+        stalls.holds(1).await;
+        let mut streams = Vec::new();
+        for request in [
+            raw::kept("PUT", "/kv/put", &[uuid], "late"),
+            raw::kept("DELETE", "/kv/delete", &[uuid], ""),
+            raw::kept("POST", "/txn", &[uuid], txn),
+            raw::kept("PUT", "/kv/unnamed", &[], "late"),
+        ] {
+            let mut stream = TcpStream::connect(node.http).await.expect("a connection");
+            stream.write_all(request.as_bytes()).await.expect("the node takes it");
+            // This gives the node time to queue the write.
+            node.client.get("/kv/delete").await.expect(200);
+            stream.shutdown().await.expect("no more is sent");
+            streams.push(stream);
+        }
+        stalls.hold_syncs(false);
+        join_all(streams.iter_mut().map(async |it| raw::read_one(it).await.status)).await
+    };
+    let (_, statuses) = tokio::join!(node.client.put("/kv/first", "1"), meanwhile);
+    assert_eq!(statuses, [400, 400, 400, 201]);
+    for (key, status) in [("put", 404), ("delete", 200), ("txn", 404), ("unnamed", 200)] {
+        node.client.get(&format!("/kv/{key}")).await.expect(status);
+    }
 }
 
 #[tokio::test]

@@ -4,7 +4,8 @@
 //! a rule here first.
 //!
 //! The first attempt goes to the first node, and its response is lost. Either attempt can be
-//! delayed for any length of time, and either node's clock can be ahead.
+//! delayed for any length of time, and either node's clock can be ahead. Once the call has ended,
+//! the caller may write the key again, so an attempt that is stored later could undo that write.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -19,10 +20,31 @@ enum Rule {
     Refuse,
     /// A node that does not know a marked retry stores it under a fresh uuid.
     FreshUuid,
-    /// A client repeats a conditional write only on the node that it was sent to.
+    /// A client repeats a write only on the node that it was sent to.
     SameNode,
     /// If that retry's condition fails, the client reports that the outcome is unknown.
     KeepDoubt,
+    /// A node drops an attempt whose client has hung up.
+    HungUp,
+}
+
+/// What is between the client and the nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Network {
+    /// A node notices at once that the client has hung up.
+    Prompt,
+    /// An attempt can arrive before the end of its connection does.
+    Slow,
+    /// Like `Slow`, but the retry can go to either node. This rules out conditional writes.
+    Proxy,
+}
+
+/// How the client's call has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum End {
+    Succeeded,
+    Lost,
+    Unknown,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -50,12 +72,15 @@ struct Setting {
     is_conditional: bool,
     /// The node whose clock is ahead, if any.
     ahead: Option<usize>,
+    network: Network,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
     FirstAttempt,
     Retry(usize),
+    /// The client hangs up, although its retry is still on its way.
+    GiveUp,
     /// Another client swaps the node's live value, for another one or for none.
     Swap(usize, bool),
     MergeInto(usize),
@@ -68,8 +93,7 @@ struct World {
     nodes: [Node; 2],
     has_first_arrived: bool,
     has_retry_arrived: bool,
-    /// Whether the client has reported a lost swap.
-    has_lost: bool,
+    end: Option<End>,
     /// How many times the client's write has been stored.
     effects: u8,
     swaps: u8,
@@ -88,9 +112,12 @@ impl World {
         steps.push(if self.has_first_arrived { Step::Forget } else { Step::FirstAttempt });
         if !self.has_retry_arrived {
             steps.push(Step::Retry(0));
-            if !(setting.is_conditional && setting.keeps(Rule::SameNode)) {
+            if setting.network == Network::Proxy || !setting.keeps(Rule::SameNode) {
                 steps.push(Step::Retry(1));
             }
+        }
+        if self.end.is_none() {
+            steps.push(Step::GiveUp);
         }
         if self.swaps < SWAPS_MAX {
             steps.extend((0..2).flat_map(|at| [Step::Swap(at, true), Step::Swap(at, false)]));
@@ -99,6 +126,7 @@ impl World {
     }
 
     fn take(&mut self, step: Step, setting: Setting) -> Result<(), &'static str> {
+        let (end, effects) = (self.end, self.effects);
         match step {
             Step::FirstAttempt => {
                 self.has_first_arrived = true;
@@ -108,8 +136,10 @@ impl World {
                 self.has_retry_arrived = true;
                 let uuid = (!setting.keeps(Rule::FreshUuid)).then_some(SENT);
                 let has_passed = self.attempt(at, uuid, setting)?;
-                self.has_lost = !has_passed && !setting.keeps(Rule::KeepDoubt);
+                let failed = if setting.keeps(Rule::KeepDoubt) { End::Unknown } else { End::Lost };
+                self.end.get_or_insert(if has_passed { End::Succeeded } else { failed });
             }
+            Step::GiveUp => self.end = Some(End::Unknown),
             Step::Swap(at, is_live) => {
                 let Some(old) = self.nodes[at].record.filter(|it| it.is_live) else {
                     return Ok(());
@@ -133,10 +163,16 @@ impl World {
         if setting.is_conditional && self.effects > 1 {
             return Err("a conditional write took effect twice");
         }
-        if self.has_lost && self.effects > 0 {
+        if self.end == Some(End::Lost) && self.effects > 0 {
             return Err("a swap took effect although its client says that it lost");
         }
-        Ok(())
+        match (end.filter(|_| self.effects > effects), setting.network) {
+            (Some(_), Network::Prompt) => Err("a write took effect after its call had ended"),
+            (Some(End::Succeeded), Network::Slow) => {
+                Err("a write took effect after its call had succeeded")
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Runs the client's write, and returns whether its condition held.
@@ -146,6 +182,9 @@ impl World {
         uuid: Option<u8>,
         setting: Setting,
     ) -> Result<bool, &'static str> {
+        if self.end.is_some() && setting.network == Network::Prompt && setting.keeps(Rule::HungUp) {
+            return Ok(false);
+        }
         let node = &mut self.nodes[at];
         if node.remembers_request {
             return Ok(true);
@@ -190,14 +229,23 @@ fn search(setting: Setting) -> Result<usize, String> {
     Ok(seen.len())
 }
 
-fn search_all(dropped: Option<Rule>) -> Result<usize, String> {
-    let settings = |ahead| [false, true].map(|it| Setting { dropped, is_conditional: it, ahead });
-    [None, Some(0), Some(1)].into_iter().flat_map(settings).map(search).sum()
+fn search_all(dropped: Option<Rule>) -> impl Iterator<Item = Result<usize, String>> {
+    let cases = [
+        (Network::Prompt, false),
+        (Network::Prompt, true),
+        (Network::Slow, false),
+        (Network::Slow, true),
+        (Network::Proxy, false),
+    ];
+    let settings = move |ahead| {
+        cases.map(|(network, is_conditional)| Setting { dropped, is_conditional, ahead, network })
+    };
+    [None, Some(0), Some(1)].into_iter().flat_map(settings).map(search)
 }
 
 #[test]
 fn no_order_breaks_a_promise() {
-    let states = search_all(None).unwrap();
+    let states = search_all(None).sum::<Result<usize, _>>().unwrap();
     assert!(states > 1000, "only {states} states");
 }
 
@@ -207,9 +255,11 @@ fn every_rule_is_needed() {
         (Rule::Refuse, "a retry overwrote"),
         (Rule::FreshUuid, "a node accepted two swaps"),
         (Rule::SameNode, "a conditional write took effect twice"),
+        (Rule::SameNode, "a write took effect after its call had succeeded"),
         (Rule::KeepDoubt, "a swap took effect although"),
+        (Rule::HungUp, "a write took effect after its call had ended"),
     ] {
-        let found = search_all(Some(rule)).expect_err(fault);
-        assert!(found.starts_with(fault), "without {rule:?}, {found}");
+        let mut found = search_all(Some(rule)).filter_map(Result::err);
+        assert!(found.any(|it| it.starts_with(fault)), "without {rule:?}, no order shows: {fault}");
     }
 }

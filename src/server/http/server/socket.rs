@@ -13,6 +13,8 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::retry_on_intr;
 use socket2::SockRef;
 use tokio::io::{AsyncBufRead as _, AsyncRead, AsyncWrite, AsyncWriteExt, Interest, ReadBuf};
 use tokio::net::TcpStream;
@@ -199,6 +201,16 @@ impl ClientConnection for Mutex<Transport> {
             };
             if matches!(peeked, Ok(1..)) { Poll::Pending } else { Poll::Ready(()) }
         }))
+    }
+
+    /// Asks the kernel. After a stall, the runtime may not have heard of the close yet.
+    fn is_closed(&self) -> bool {
+        let stream = match &*self.lock() {
+            Either::Left(tcp) => Arc::clone(&tcp.stream),
+            Either::Right(tls) => Arc::clone(&tls.get_ref().0.stream),
+        };
+        let mut events = [PollFd::new(&*stream, PollFlags::RDHUP)];
+        retry_on_intr(|| poll(&mut events, Some(&Timespec::default()))).is_ok_and(|ready| ready > 0)
     }
 }
 

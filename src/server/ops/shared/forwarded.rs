@@ -101,6 +101,10 @@ impl ClientConnection for CancellationToken {
     fn closed(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.cancelled())
     }
+
+    fn is_closed(&self) -> bool {
+        self.is_cancelled()
+    }
 }
 
 impl Ops {

@@ -38,8 +38,11 @@ const SHARE_USED: Error = Error::fixed(
      again, or omit `wait`",
 );
 /// Sent to a client that has half-closed the connection and may still be reading.
-const CLIENT_LEFT: &str = "the waiting request was cancelled because the client closed its side of \
-                           the connection; keep it open until the response arrives";
+pub(super) const CLIENT_LEFT: Error = Error::fixed(
+    Code::BadRequest,
+    "the request was cancelled because the client closed its side of the connection; keep it open \
+     until the response arrives",
+);
 
 /// What a waiting request has found when it polled its data.
 pub(in crate::ops) enum Poll<T> {
@@ -190,7 +193,7 @@ impl Ops {
         };
         tokio::select! {
             biased;
-            () = closed => Error::bad(CLIENT_LEFT),
+            () = closed => CLIENT_LEFT,
             () = self.await_scope_narrowed(caller) => {
                 let detail = "the site's scope changed while the request was waiting; try again";
                 Error::fixed(Code::Syncing, detail)

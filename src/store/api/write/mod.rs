@@ -177,6 +177,7 @@ impl Store {
         let job = Job::Request(ClientRequest {
             action: action(reply),
             id: id.map(|id| id.retried(self.is_retry)),
+            has_hung_up: id.and_then(|_| self.has_hung_up.clone()),
             comparisons,
             author: self.author.clone(),
             ticket,

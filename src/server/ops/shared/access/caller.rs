@@ -20,6 +20,9 @@ use kvs_store::feed::Scope;
 pub(crate) trait ClientConnection: Send + Sync {
     /// Completes when the client has closed its side.
     fn closed(&self) -> BoxFuture<'_, ()>;
+
+    /// Whether the client has closed its side by now. Any thread may ask.
+    fn is_closed(&self) -> bool;
 }
 
 /// The authenticated sender of a request. Only the

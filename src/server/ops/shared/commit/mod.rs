@@ -24,6 +24,7 @@ pub(in crate::ops) use swap_queues::SwapQueues;
 pub(in crate::ops) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};
 
 use super::detached::run_to_completion;
+use super::waiting::CLIENT_LEFT;
 use crate::ops::{Caller, Error, Ops, Right, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_client::api::manifest::is_head;
@@ -60,7 +61,8 @@ impl Ops {
     /// Checks the caller's right to `write`, and applies it.
     ///
     /// If the client leaves or its token becomes invalid, a write stops waiting for its conditions.
-    /// A write that is already under way finishes, and returns its true outcome.
+    /// A write that is already under way finishes, and returns its true outcome. However, the
+    /// store drops a local write with a uuid if its client has left.
     #[expect(private_bounds, reason = "an implementation gets the store, so all of them are here")]
     pub(in crate::ops) async fn commit<T: Send + 'static, W: Commit<T>>(
         self: &Arc<Self>,
@@ -75,6 +77,10 @@ impl Ops {
             None => self.node.store.0.clone(),
         };
         let store = if options.is_retry { store.for_retry() } else { store };
+        let store = match caller.connection.clone() {
+            Some(connection) => store.drop_on_hang_up(move || connection.is_closed()),
+            None => store,
+        };
         let (ops, sender) = (Arc::clone(self), caller.clone());
         let has_lost_access = move || ops.recheck(&sender).is_err();
         let mut interruption = None;
@@ -106,8 +112,9 @@ impl Ops {
             let work = work.inspect(move |_| drop((in_flight, options.body)));
             run_to_completion(&self.detached, work).await
         };
+        let hang_up = || caller.connection.as_ref()?.is_closed().then_some(CLIENT_LEFT);
         if W::is_cancelled(&done)
-            && let Some(why) = interruption.or_else(|| self.recheck(caller).err())
+            && let Some(why) = interruption.or_else(|| self.recheck(caller).err()).or_else(hang_up)
         {
             return Err(why);
         }
