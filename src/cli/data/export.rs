@@ -31,6 +31,8 @@ Examples:
   kvs export --from /var/lib/kvs/backups/monday app | kvs import - --if-absent
       Undo a delete by copying the missing values from a backup. Nothing has to be stopped.
 
+An export reads the node's own copy of the strong keys, which can lag behind the voters.
+
 With --from, the directory is never modified and may be read-only. If some values are damaged, the
 command exports the others, lists the problems, omits the end marker and exits with status 1.";
 

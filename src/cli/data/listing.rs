@@ -38,8 +38,8 @@ pub(crate) struct PrefixArg {
 /// The `--consistency` option.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ConsistencyOption {
-    /// How to read strong keys: ask a majority of the voters (the default for a single key), or
-    /// read this node's copy, which may be stale (the default for a prefix)
+    /// How to read strong keys: ask a majority of the voters (the default), or read this node's
+    /// copy, which may be stale
     #[arg(long, value_parser = ["quorum", "local"])]
     consistency: Option<String>,
 }
@@ -191,10 +191,13 @@ fn scan_row(item: &Envelope<'_>, wide: bool) -> Vec<String> {
 /// Prints one envelope per line, followed by an end marker with the record count. A proxy can hide
 /// a dropped connection, so only the marker proves that the export is complete.
 pub(crate) async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
+    if prefix.is_strong() {
+        notice("exporting this node's copy of the strong keys, which can lag behind the voters");
+    }
     let mut result = copy_export(client, prefix, out).await;
     // A node cannot say why it has cut off a stream, but it would refuse a new request too.
-    let probe =
-        NodeRequest::for_this_node(Method::GET, &(prefix_path("scan", prefix) + "?limit=1"));
+    let probe = prefix_path("scan", prefix) + "?limit=1&consistency=local";
+    let probe = NodeRequest::for_this_node(Method::GET, &probe);
     if let Err(CliError::Transport { error, message }) = &mut result
         && let kvs_client::Error::Cut { reason, .. } = &**error
         && let Err(refusal) = client.fetch(probe, Duration::from_secs(5)).await
@@ -206,8 +209,9 @@ pub(crate) async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_
 }
 
 async fn copy_export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
-    // `exact` ensures that importing the output restores the same bytes.
-    let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true";
+    // `exact` ensures that importing the output restores the same bytes. An export must also work
+    // when the quorum is lost.
+    let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true&consistency=local";
     let mut response = client.send(NodeRequest::get(&path).header(ACCEPT, NDJSON)).await?;
     if !header_text(&response, CONTENT_TYPE).is_some_and(|text| text.starts_with(NDJSON)) {
         return Err(client.bad_response("expected one record per line"));
@@ -386,7 +390,7 @@ mod tests {
         let prefix = Prefix::all();
         let ended = run(Format::Text, async |out| export(&node.client(), &prefix, out).await);
         let request = &node.requests()[0];
-        assert_eq!(request.line, "GET /scan/?values=true&exact=true&end=true");
+        assert_eq!(request.line, "GET /scan/?values=true&exact=true&end=true&consistency=local");
         assert!(request.has("accept: application/x-ndjson"));
         ended
     }

@@ -34,7 +34,7 @@ const NO_TAG: Error = Error::fixed(
 
 /// Who reads a range, and conditions on its tag, which changes whenever a value in it does.
 pub(crate) struct RangeConditions {
-    /// By default this node answers, even for strong keys.
+    /// See [`Self::default_consistency`].
     pub(crate) consistency: Option<Consistency>,
     /// The read fails unless the range has one of these tags.
     pub(crate) matches: Option<Tags>,
@@ -45,6 +45,17 @@ pub(crate) struct RangeConditions {
 }
 
 impl RangeConditions {
+    /// Who lists strong keys unless the client chooses. A client that polls for changes follows this
+    /// node's copy, as a watch does, so it keeps working on a site that is offline.
+    pub(crate) fn default_consistency(&self) -> Consistency {
+        let is_polling = self.differs.is_some() || self.wait.is_some();
+        if is_polling { Consistency::Local } else { Consistency::Quorum }
+    }
+
+    fn answered_by(&self, prefix: &Prefix) -> Result<Option<Consistency>, Error> {
+        self.default_consistency().unless_overridden(self.consistency, prefix.is_strong())
+    }
+
     fn is_empty(&self) -> bool {
         self.matches.is_none() && self.differs.is_none() && self.wait.is_none()
     }
@@ -184,7 +195,7 @@ impl<'a> Lists<'a> {
         prefix: &Prefix,
         conditions: &RangeConditions,
     ) -> Result<Answered<Listing<Reserved<Vec<Bytes>>>>, Error> {
-        let consistency = conditions.consistency.unwrap_or(Consistency::Local);
+        let consistency = self.check(prefix, conditions)?.unwrap_or(Consistency::Local);
         let reader = self.reader(prefix, consistency, true);
         let caller = self.caller.clone();
         let naming: KeyNamer = Arc::new(move |key| caller.may_read(key).then(|| key.to_string()));
@@ -236,8 +247,7 @@ impl<'a> Lists<'a> {
         conditions: &RangeConditions,
     ) -> Result<Option<Consistency>, Error> {
         self.caller.check_read_prefix(prefix)?;
-        let by =
-            Consistency::Local.unless_overridden(conditions.consistency, prefix.is_strong())?;
+        let by = conditions.answered_by(prefix)?;
         self.ops.check_serving_by(by)?;
         if self.caller.site().is_some() && by != Some(Consistency::Quorum) {
             // Only a quorum list is cut down to the site's scope.

@@ -91,6 +91,11 @@ def test_a_node_that_is_cut_off_says_what_only_it_knows(page):
         page.goto(f"{n1.url}/ui/#/keys/strong/absent")
         shows(page, "This key has no value")
         shows(page, "This is the copy on this node")
+        page.goto(f"{n1.url}/ui/#/keys/strong/")
+        expect(page.get_by_role("table")).to_contain_text("anna")
+        shows(page, "This list shows the copies on this node")
+        page.goto(f"{n1.url}/ui/#/keys/strong/absent")
+        shows(page, "This is the copy on this node")
         n1.heal()
         expect(page.get_by_text("This is the copy on this node")).to_be_hidden()
 

@@ -306,7 +306,8 @@ async fn the_hub_runs_requests_for_strong_keys_within_the_scope_and_audits_them(
     let client = &shop.client;
     put_all(&shop, &["strong/shop"]).await;
     let all = json!(["strong/flags/a", "strong/shop"]);
-    let scanned = client.get("/scan/strong?consistency=quorum").await.expect(200);
+    let scanned = client.get("/scan/strong").await.expect(200);
+    assert_eq!(scanned.header("kvs-scope"), Some("quorum"));
     assert_eq!(json!(column(&scanned.json()["items"], "key")), all);
     assert_eq!(client.get("/scan/strong?consistency=quorum&format=values").await.json(), all);
     assert_eq!(client.get("/v1/kv/strong/?keys").await.json(), all);
@@ -413,6 +414,15 @@ async fn a_site_moves_to_the_next_hub_and_tells_what_became_of_each_strong_reque
     for path in ["/kv/strong/@g/a?consistency=local", "/v1/kv/strong/@g/a?stale&raw"] {
         assert_eq!(client.get(path).await.text(), "1");
     }
+    for path in ["/ls/strong/@g", "/scan/strong/@g?limit=5", "/scan/strong/@g?"] {
+        client.get(path).await.refused(503, "no_quorum");
+    }
+    let copy = client.get("/scan/strong/@g?consistency=local").await.expect(200);
+    let unchanged = [("if-none-match", copy.header("etag").expect("a tag"))];
+    for path in ["/ls/strong/@g", "/scan/strong/@g?wait=1ms"] {
+        client.send(Method::GET, path, &unchanged, "").await.expect(304);
+    }
+    assert!(on(&shop, &["export", "strong/@g"]).expect(0).text().contains("strong/@g/a"));
 }
 
 #[tokio::test]

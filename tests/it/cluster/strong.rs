@@ -236,14 +236,26 @@ async fn a_quorum_list_shows_what_the_copy_has_not_received() {
     let cluster = founded(testbed, 4).await;
     cluster.synced().await;
     let (writer, reader) = (&cluster.nodes[0].client, &cluster.nodes[3].client);
-    writer.put("/kv/strong/jobs/old", "x").await.expect(201);
+    writer.put("/kv/strong/jobs/old", "1").await.expect(201);
     reader.sync().await;
     writer.delete("/kv/strong/jobs/old").await.expect(200);
-    writer.put("/kv/strong/jobs/new", "x").await.expect(201);
-    let copy = reader.get("/scan/strong/jobs").await.text();
-    assert!(copy.contains("jobs/old") && !copy.contains("jobs/new"), "{copy}");
-    let listed = reader.get("/scan/strong/jobs?consistency=quorum").await.expect(200).text();
-    assert!(listed.contains("jobs/new") && !listed.contains("jobs/old"), "{listed}");
+    writer.put("/kv/strong/jobs/new", "2").await.expect(201);
+    let changed = [("if-none-match", "\"00000000-0000-0000-0000-000000000000\"")];
+    for copy in [
+        reader.get("/scan/strong/jobs?consistency=local").await.text(),
+        reader.get("/scan/").await.text(),
+        reader.send(Method::GET, "/scan/strong/jobs", &changed, "").await.text(),
+        on(&cluster.nodes[3], &["export", "strong/jobs"]).expect(0).text(),
+    ] {
+        assert!(copy.contains("jobs/old") && !copy.contains("jobs/new"), "{copy}");
+    }
+    for path in ["/scan/strong/jobs", "/ls/strong/jobs", "/scan/strong?consistency=quorum"] {
+        let listed = reader.get(path).await.expect(200);
+        assert_eq!(listed.header("kvs-scope"), Some("quorum"));
+        let listed = listed.text();
+        assert!(listed.contains("new\"") && !listed.contains("old\""), "{listed}");
+    }
+    assert_eq!(reader.get("/scan/strong/jobs?format=values").await.text(), "[2]");
 }
 
 #[tokio::test]

@@ -54,6 +54,7 @@ pub const KEY_FORMS: &[KeyForm] = &[
     (READ, ANY, Name, "GET /scan/$DIR", ""),
     (READ, ANY, Value, "GET /scan/$DIR?values=true", ""),
     (READ, ANY, Value, "GET /scan/$DIR?format=values", ""),
+    (READ, STRONG, Value, "GET /scan/$DIR?consistency=local&values=true", ""),
     (READ, STRONG, Name, "GET /ls/$DIR?consistency=quorum", ""),
     (READ, STRONG, Value, "GET /scan/$DIR?consistency=quorum&values=true", ""),
     (READ, ANY, Value, "GET /watch/$DIR?mirror=true", ""),

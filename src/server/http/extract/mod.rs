@@ -26,7 +26,7 @@ pub(super) use headers::{
 };
 pub(super) use path::{prefix, unescape};
 pub(super) use query::{
-    AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, WaitParam,
+    AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, WaitParam, find_wait,
 };
 pub(super) use range::byte_range;
 pub(super) use rights::{ReadKey, ReadPrefix, ReportPrefix, SwapKey, WriteKey, WritePrefix};

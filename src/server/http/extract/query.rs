@@ -58,7 +58,8 @@ impl Exact {
 }
 
 /// For keys under `strong/`: `quorum` asks a majority of the voters, and `local` reads this node's
-/// copy, which may lag. A single key defaults to `quorum`, and a prefix to `local`.
+/// copy, which may lag. The default is `quorum`, except for a listing with `If-None-Match` or
+/// `wait`.
 #[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
 #[serde(try_from = "String")]
 #[schemars(with = "ConsistencySchema")]
@@ -169,7 +170,7 @@ fn parse_lifetime(
 }
 
 /// Returns a valid `wait` from a raw query. The route's own parser reports any mistakes.
-pub(super) fn find_wait(query: &str) -> Option<Duration> {
+pub(in crate::http) fn find_wait(query: &str) -> Option<Duration> {
     let text = query.split('&').find_map(|pair| pair.strip_prefix("wait="))?;
     duration::parse(&decode(text).ok()?).ok()
 }

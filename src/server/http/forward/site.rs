@@ -4,15 +4,18 @@
 use std::sync::Arc;
 
 use axum::extract::{FromRequest as _, FromRequestParts as _, Request, State};
-use axum::http::Method;
+use axum::http::{Method, Uri};
 use axum::middleware::Next;
 use axum::response::Response;
 
 use super::{ForwardKind, error_response};
 use crate::http::consul;
-use crate::http::extract::{RequestBody, authenticate_with, check_supported};
-use crate::http::relay::{BODY_BYTES_MAX, Relay};
-use crate::ops::{Caller, Error, Ops, Right};
+use crate::http::extract::{
+    AskedConsistency, RequestBody, authenticate_with, check_supported, find_wait, range_conditions,
+    unescape,
+};
+use crate::http::relay::{BODY_BYTES_MAX, Relay, query_pairs};
+use crate::ops::{Caller, Consistency, Error, Ops, Right};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
 
 /// The layer that sends a request to the hub instead of its handler, if it needs the voters.
@@ -21,6 +24,9 @@ pub(in crate::http) async fn divert(
     mut request: Request,
     next: Next,
 ) -> Response {
+    if let Some(uri) = with_default_quorum(&request) {
+        *request.uri_mut() = uri;
+    }
     let uri = request.uri().clone();
     let Some(need) = ForwardKind::of(request.method(), &uri) else {
         return next.run(request).await;
@@ -33,6 +39,24 @@ pub(in crate::http) async fn divert(
     Box::pin(read_and_send(relay, &ops, need, request))
         .await
         .unwrap_or_else(|error| error_response(&uri, error))
+}
+
+/// Spells out that a listing asks the quorum by default, because a hub runs only the listings that
+/// say so. Returns `None` for any other request.
+fn with_default_quorum(request: &Request) -> Option<Uri> {
+    let uri = request.uri();
+    let is_choice = |pair| unescape(pair, true).is_ok_and(|it| it.starts_with("consistency"));
+    if !["/ls/", "/scan/"].iter().any(|route| uri.path().starts_with(route))
+        || query_pairs(uri).any(is_choice)
+    {
+        return None;
+    }
+    let wait = uri.query().and_then(find_wait);
+    let conditions = range_conditions(request.headers(), AskedConsistency(None), wait).ok()?;
+    let query: Vec<_> = query_pairs(uri).chain(["consistency=quorum"]).collect();
+    let explicit: Uri = format!("{}?{}", uri.path(), query.join("&")).parse().ok()?;
+    let is_strong = ForwardKind::of(request.method(), &explicit).is_some();
+    (is_strong && conditions.default_consistency() == Consistency::Quorum).then_some(explicit)
 }
 
 async fn read_and_send(

@@ -267,7 +267,8 @@ export async function watch(prefix, signal, onChange) {
 }
 
 /**
- * Lists the first keys and folders directly under `prefix`. A folder's `id` ends with `/`.
+ * Lists the first keys and folders directly under `prefix`, from this node's copy. A folder's `id`
+ * ends with `/`.
  * @param {string} prefix
  * @param {number} wanted
  * @param {AbortSignal} signal
@@ -279,7 +280,8 @@ export async function listFolder(prefix, wanted, signal) {
   let page;
   do {
     const limit = Math.min(wanted - children.length, PAGE_ITEMS_MAX);
-    page = await getJson(path('ls', prefix, { limit, after: page?.next }), signal);
+    const query = { limit, after: page?.next, consistency: 'local' };
+    page = await getJson(path('ls', prefix, query), signal);
     for (const { name, kind, uuid, unsent } of page.children) {
       const id = (prefix ? `${prefix}/${name}` : name) + (kind === 'dir' ? '/' : '');
       children.push({ id, label: name, uuid, isUnsent: unsent });

@@ -39,6 +39,11 @@ export function folderPane(place, folder, signal) {
   );
   const state = h('div', {}, loading());
   const caveat = notice('warn', 'This node is cut off, so its copies of these keys may be behind.');
+  const source = h(
+    'p',
+    { class: 'muted', hidden: !isStrong(folder) },
+    'This list shows the copies on this node, which can lag behind the voters.',
+  );
   const managed = notice(
     'plain',
     'This folder is managed by kvs apply. ',
@@ -55,7 +60,7 @@ export function folderPane(place, folder, signal) {
     trail(folder, isStrong(folder) && badge('strong', 'Strong')),
     remove,
   );
-  show(place, h('div', { class: 'card stack' }, heading, caveat, managed, table, state));
+  show(place, h('div', { class: 'card stack' }, heading, caveat, managed, table, state, source));
 
   /**
    * Adds and removes single rows, so that the focus and anything that was typed stay.

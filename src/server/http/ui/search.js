@@ -50,7 +50,8 @@ export function search(root, text, signal) {
       const folder = await namedFolder(root, text, signal);
       const headers = { accept: 'application/x-ndjson' };
       let read = 0;
-      for await (const batch of lines(await request(path('scan', folder), { headers, signal }))) {
+      const target = path('scan', folder, { consistency: 'local' });
+      for await (const batch of lines(await request(target, { headers, signal }))) {
         for (const line of batch) onChange('put', JSON.parse(line).key);
         read += batch.length;
         if (found.size >= MATCHES_MAX)
