@@ -11,6 +11,7 @@ mod lock;
 mod mistakes;
 mod outages;
 mod refused_starts;
+mod secrets;
 mod strangers;
 mod usability;
 pub mod verify;
