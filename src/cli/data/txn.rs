@@ -69,6 +69,7 @@ pub(crate) async fn txn(
     let client = &client.with_copies(copies, is_strong, file.uuid).await?;
     let request = NodeRequest::write(Method::POST, &wait.append_to("/txn".to_owned()))
         .header(CONTENT_TYPE, ContentType::json().as_str())
+        .needs_uuid(!is_strong)
         .uuid(file.uuid)
         .body(text);
     let (body, confirmed) =

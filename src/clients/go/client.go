@@ -218,7 +218,7 @@ func (c *Client) Patch(
 	}
 	// A node would apply a TTL to an existing key too, so only a creating request has one.
 	for exists := true; ; exists = !exists {
-		r := c.request("PATCH", "kv", key, conditional)
+		r := c.request("PATCH", "kv", key, write)
 		if r.body = content; !exists {
 			r.condition, r.path = "If-None-Match", r.path+"?ttl="+duration(ttl)
 		} else if ttl != 0 {
@@ -239,7 +239,7 @@ func (c *Client) Patch(
 //
 // Touch fails with "outcome_unknown" if the expiry may have changed. Client lists the other errors.
 func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (bool, error) {
-	r := c.request("POST", "touch", key, conditional)
+	r := c.request("POST", "touch", key, write)
 	r.path += "?ttl=" + or(duration(ttl), "none")
 	_, err := c.write(ctx, key, r)
 	return err == nil, ignoring("key_not_found", err)
@@ -258,8 +258,9 @@ func (c *Client) History(ctx context.Context, key string) (all []Revision, err e
 }
 
 // List returns the keys under prefix with the bytes of their values. Each key includes the prefix.
-// The result is not a snapshot: keys can change while they are being listed. Client lists the
-// errors.
+// The result is not a snapshot: keys can change while they are being listed. For a prefix under
+// strong/, List asks the voters, and includes every write that was acknowledged before the call.
+// Client lists the errors.
 func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, error) {
 	items, err := c.ListWith(ctx, prefix, ListOptions{})
 	if err != nil {
@@ -279,11 +280,11 @@ func (c *Client) ListWith(ctx context.Context, prefix string, options ListOption
 	if options.Limit < 0 {
 		return nil, errors.New("the limit cannot be negative")
 	}
-	r := request{method: "GET", isStrong: isStrong(prefix + "/"), seen: c.seen.under(prefix)}
-	path := "/scan/" + quote(prefix) + "?values=true"
-	if options.Quorum {
-		path += "&consistency=quorum"
+	r, consistency := request{method: "GET", seen: c.seen.under(prefix)}, "local"
+	if options.Quorum || (isStrong(prefix+"/") && !options.Local) {
+		r.isStrong, consistency = true, "quorum"
 	}
+	path := "/scan/" + quote(prefix) + "?values=true&consistency=" + consistency
 	var all []Item
 	for after, limit := "", or(options.Limit, math.MaxInt); ; {
 		var page struct {
@@ -371,7 +372,7 @@ func (c *Client) swap(
 	if change["expected"] = expected; expected == (Version{}) {
 		change["expected"] = object{"absent": true}
 	}
-	r := c.request("POST", "cas", key, conditional)
+	r := c.request("POST", "cas", key, write)
 	r.path += query
 	r.body, _ = asJSON(change) // strings and numbers cannot fail
 	return c.write(ctx, key, r)

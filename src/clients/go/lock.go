@@ -208,7 +208,7 @@ func (l *lock) lease(expected object) request {
 }
 
 func (l *lock) swap(fields object) request {
-	r := l.client.request("POST", "cas", l.key, conditional)
+	r := l.client.request("POST", "cas", l.key, write)
 	r.body, _ = asJSON(fields) // strings and booleans cannot fail
 	return r
 }

@@ -54,10 +54,11 @@ func New(urls, token, ca string, options ...Option) (*Client, error) {
 	if err != nil {
 		return nil, err
 	}
+	// No error quotes the URLs, which may contain a secret.
 	for _, one := range strings.Split(or(urls, "http://127.0.0.1:8080"), ",") {
 		one = strings.TrimRight(strings.TrimSpace(one), "/")
 		if !strings.HasPrefix(one, "http://") && !strings.HasPrefix(one, "https://") {
-			return nil, fmt.Errorf("each URL must start with http:// or https://: %s", urls)
+			return nil, errors.New("each URL must start with http:// or https://")
 		}
 		if strings.ContainsAny(one, "?#@") {
 			return nil, errors.New("a node's URL cannot have a user name, a query or a fragment")
@@ -76,8 +77,17 @@ func New(urls, token, ca string, options ...Option) (*Client, error) {
 // request. It fails if the file cannot be read.
 func (c *Client) UseTokenFile(path string) error {
 	c.nodes.token.file = path
-	_, err := os.ReadFile(path)
+	_, err := readFile("token", path)
 	return err
+}
+
+// readFile leaves the path out of its error, because it may be a token in the wrong place.
+func readFile(kind, path string) ([]byte, error) {
+	content, err := os.ReadFile(path)
+	if err != nil {
+		return nil, fmt.Errorf("cannot read the %s file: %w", kind, errors.Unwrap(err))
+	}
+	return content, nil
 }
 
 type accessToken struct {

@@ -18,9 +18,8 @@ const (
 type kind int
 
 const (
-	read        kind = iota
-	write            // a put or a delete, which has no condition that could pass twice
-	conditional      // if its key is local, only the node that got it knows whether it has run
+	read  kind = iota
+	write      // if its key is local, only the node that got it knows whether it has run
 )
 
 type request struct {
@@ -79,7 +78,7 @@ func (n *nodes) send(ctx context.Context, r request, into any) (reply, error) {
 		if !failed.temporary {
 			break
 		}
-		if hasEnded(ctx) || (inDoubt && r.kind == conditional && !r.isStrong) {
+		if hasEnded(ctx) || (inDoubt && !r.isStrong) {
 			if isOver && !hasEnded(ctx) {
 				n.leave(node, r.isStrong)
 			} else {

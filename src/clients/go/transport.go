@@ -15,7 +15,6 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"net/url"
-	"os"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -30,7 +29,7 @@ func newHTTPClient(ca string, timeout time.Duration) (*http.Client, error) {
 		MaxIdleConnsPerHost: 64,
 	}
 	if ca != "" {
-		pem, err := os.ReadFile(ca)
+		pem, err := readFile("CA", ca)
 		if err != nil {
 			return nil, err
 		}

@@ -36,7 +36,7 @@ func (c *Client) Txn(ctx context.Context, txn any) (outcome Outcome, err error) 
 		keys = append(keys, comparison.Key)
 	}
 	if len(writes) > 0 {
-		r.kind = conditional
+		r.kind = write
 	}
 	r.isStrong, r.seen = len(keys) > 0 && isStrong(keys[0]), c.seen.of(keys...)
 	got, err := c.nodes.send(ctx, r, &outcome)

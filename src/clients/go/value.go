@@ -33,8 +33,9 @@ type Item struct {
 type ListOptions struct {
 	// Limit is the most keys to return, or 0 for all.
 	Limit int
-	// Quorum asks the voters instead of the node's own copy, so that the result includes every
-	// acknowledged write. The prefix must be under strong/.
+	// Local reads strong keys from the node's own copy, which needs no majority but may be stale.
+	Local bool
+	// Quorum insists on asking the voters, even with Local. The prefix must be under strong/.
 	Quorum bool
 }
 

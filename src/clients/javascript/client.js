@@ -119,7 +119,7 @@ export class Client {
     const { ttl, signal } = checked(options, 'ttl', 'signal');
     // A node would apply a TTL to an existing key too, so only a creating request has one.
     for (let exists = true; ; exists = !exists) {
-      const request = this.#request('PATCH', 'kv', key, 'conditional', signal);
+      const request = this.#request('PATCH', 'kv', key, 'write', signal);
       request.body = patchOf(patch);
       if (ttl !== undefined) request.headers = { [exists ? 'if-match' : 'if-none-match']: '*' };
       if (!exists) request.path += `?ttl=${duration(ttl)}`;
@@ -136,7 +136,7 @@ export class Client {
   /** @type {Api['touch']} */
   async touch(key, ttl, options) {
     const { signal } = checked(options, 'signal');
-    const request = this.#request('POST', 'touch', key, 'conditional', signal);
+    const request = this.#request('POST', 'touch', key, 'write', signal);
     request.path += `?ttl=${ttl === null ? 'none' : duration(ttl)}`;
     return (await ifFound(this.#write(key, request).then(() => true))) ?? false;
   }
@@ -152,14 +152,15 @@ export class Client {
 
   /** @type {Api['list']} */
   async list(prefix, options) {
-    const set = checked(options, 'versions', 'limit', 'quorum', 'signal');
-    const { versions, limit = Infinity, quorum, signal } = set;
+    const set = checked(options, 'versions', 'limit', 'local', 'quorum', 'signal');
+    const { versions, limit = Infinity, local, quorum, signal } = set;
     if (limit < 1) throw new TypeError('limit must be at least 1');
-    const where = { seen: this.#nodes.seen.under(prefix), isStrong: isStrong(`${prefix}/`) };
+    const asksVoters = quorum || (isStrong(`${prefix}/`) && !local);
+    const where = { seen: this.#nodes.seen.under(prefix), isStrong: asksVoters };
     const values = new Map();
     for (let after = ''; after !== undefined && values.size < limit; ) {
       const request = { ...this.#request('GET', 'scan', prefix, 'read', signal), ...where };
-      request.path += `?values=true${quorum ? '&consistency=quorum' : ''}`;
+      request.path += `?values=true&consistency=${asksVoters ? 'quorum' : 'local'}`;
       request.path += `&limit=${Math.min(limit - values.size, 1000)}&after=${quote(after)}`;
       const page = (await send(this.#nodes, request)).body;
       for (const item of page.items) values.set(item.key, versions ? entryOf(item) : decode(item));
@@ -271,7 +272,7 @@ export class Client {
    * @param {AbortSignal} [signal]
    */
   #swap(key, expected, change, signal, query = '') {
-    const request = this.#request('POST', 'cas', key, 'conditional', signal);
+    const request = this.#request('POST', 'cas', key, 'write', signal);
     request.path += query;
     request.body = json({ expected: expectation(expected), ...change });
     return this.#write(key, request);

@@ -47,10 +47,9 @@ export interface ListOptions extends CallOptions {
   versions?: boolean;
   /** Returns only so many keys. */
   limit?: number;
-  /**
-   * Asks the voters instead of the node's own copy, so that the result includes every acknowledged
-   * write. The prefix must be under `strong/`.
-   */
+  /** Reads strong keys from the node's own copy, which needs no majority but may be stale. */
+  local?: boolean;
+  /** Insists on asking the voters, even with `local`. The prefix must be under `strong/`. */
   quorum?: boolean;
 }
 
@@ -339,7 +338,8 @@ export class Client {
 
   /**
    * Returns the keys under `prefix` and their values, in key order. Each key includes the prefix.
-   * The result is not a snapshot: keys can change while they are being listed.
+   * The result is not a snapshot: keys can change while they are being listed. For a prefix under
+   * `strong/`, it asks the voters, and includes every write that was acknowledged before the call.
    *
    * @throws {TypeError} If `options.limit` is less than 1.
    * @throws {KvsError} `bad_request` if `options.quorum` is set for a prefix outside `strong/`.

@@ -202,7 +202,7 @@ export class Lock {
    */
   #request(expected, change) {
     const [path, body] = [`/cas/${quote(this.#key)}`, json({ expected, ...change })];
-    return { method: 'POST', path, kind: 'conditional', isStrong: true, body, ref: false };
+    return { method: 'POST', path, kind: 'write', isStrong: true, body, ref: false };
   }
 }
 

@@ -1,4 +1,6 @@
 // A client's settings, and the options of its calls.
+//
+// Errors never quote a setting, because any of them may be a secret in the wrong place.
 
 import { readFileSync } from 'node:fs';
 
@@ -12,6 +14,7 @@ const TYPES = {
   limit: ['number'],
   by: ['number', 'bigint'],
   versions: ['boolean'],
+  local: ['boolean'],
   quorum: ['boolean'],
   changesOnly: ['boolean'],
 };
@@ -46,9 +49,9 @@ export function settings(options) {
   ca ||= process.env.KVS_CA;
   const urls = url.split(',').map((one) => one.trim());
   if (!urls.every((one) => /^https?:\/\//.test(one))) {
-    throw new TypeError(`each URL must start with http:// or https://: ${url}`);
+    throw new TypeError('each URL must start with http:// or https://');
   }
-  if (/[?#]|\/\/[^/]*@/.test(url)) {
+  if (/[?#@]/.test(url)) {
     throw new TypeError("a node's URL cannot have a user name, a query or a fragment");
   }
   if (token && tokenFile) throw new TypeError('pass either token or tokenFile, not both');
@@ -58,10 +61,23 @@ export function settings(options) {
   return {
     urls: urls.map((one) => new URL(one)),
     token: new Token(token, tokenFile),
-    ca: ca ? readFileSync(ca) : undefined,
+    ca: ca ? read('CA', ca) : undefined,
     timeoutMs: timeout * 1000,
     retryForMs: retryFor * 1000,
   };
+}
+
+/**
+ * @param {string} kind
+ * @param {string} file
+ */
+function read(kind, file) {
+  try {
+    return readFileSync(file);
+  } catch (error) {
+    const { code } = /** @type {NodeJS.ErrnoException} */ (error);
+    throw Object.assign(new Error(`cannot read the ${kind} file: ${code}`), { code });
+  }
 }
 
 export class Token {
@@ -74,7 +90,7 @@ export class Token {
   constructor(text, file) {
     if (!file) text ||= process.env.KVS_TOKEN;
     this.file = text ? undefined : file || process.env.KVS_TOKEN_FILE;
-    this.#text = (this.file ? readFileSync(this.file, 'utf8') : (text ?? '')).trim();
+    this.#text = (this.file ? read('token', this.file).toString() : (text ?? '')).trim();
   }
 
   /** Returns the value of the Authorization header, which may be empty. */

@@ -16,8 +16,8 @@ const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
  * @typedef {object} Request
  * @property {string} method
  * @property {string} path
- * @property {'read' | 'write' | 'conditional'} kind A put or a delete is a plain `write`. If the
- *   key of a `conditional` one is local, only the node that got it knows whether it has run.
+ * @property {'read' | 'write'} kind If the key of a write is local, only the node that got it knows
+ *   whether it has run.
  * @property {boolean} isStrong
  * @property {import('./value.js').Body} [body]
  * @property {import('./seen.js').SeenToken[]} [seen] The writes that the node must have.
@@ -60,7 +60,7 @@ export async function send(nodes, request) {
     }
     inDoubt ||= kind !== 'read' && error.inDoubt;
     if (!error.isTemporary) break;
-    if (signal?.aborted || (inDoubt && kind === 'conditional' && !isStrong)) {
+    if (signal?.aborted || (inDoubt && !isStrong)) {
       if (isOver && !signal?.aborted) nodes.leave(node, isStrong);
       else nodes.suspect(node, isStrong);
       // A proxy that has lost its node would send the retry to another.

@@ -19,7 +19,7 @@ export async function runTxn(nodes, lists, signal) {
   const reply = await send(nodes, {
     method: 'POST',
     path: '/txn',
-    kind: operations.some(isWrite) ? 'conditional' : 'read',
+    kind: operations.some(isWrite) ? 'write' : 'read',
     isStrong: keys.some(isStrong),
     body: json({ compare: compare.map(comparison), success, failure }),
     seen: nodes.seen.of(keys),

@@ -59,8 +59,9 @@ pub struct Client {
 pub struct ListOptions {
     /// Returns only so many keys.
     pub limit: Option<usize>,
-    /// Asks the voters instead of the node's own copy, so that the result includes every
-    /// acknowledged write. The prefix must be under `strong/`.
+    /// Reads strong keys from the node's own copy, which needs no majority but may be stale.
+    pub local: bool,
+    /// Insists on asking the voters, even with `local`. The prefix must be under `strong/`.
     pub quorum: bool,
 }
 
@@ -241,7 +242,7 @@ impl Client {
             let query =
                 ttl.filter(|_| !exists).map(|ttl| format!("?ttl={}", duration::format(ttl)));
             let route = key_path("kv", &key) + &query.unwrap_or_default();
-            let mut request = self.request(Method::PATCH, route, Kind::Conditional, &key);
+            let mut request = self.request(Method::PATCH, route, Kind::Write, &key);
             request = request.header(CONTENT_TYPE, content_type).body(patch.to_string());
             if ttl.is_some() {
                 request = request.header(if exists { IF_MATCH } else { IF_NONE_MATCH }, "*");
@@ -273,7 +274,7 @@ impl Client {
         let key = parse_key(key)?;
         let ttl = ttl.map_or_else(|| "none".to_owned(), duration::format);
         let path = format!("{}?ttl={ttl}", key_path("touch", &key));
-        let request = self.request(Method::POST, path, Kind::Conditional, &key);
+        let request = self.request(Method::POST, path, Kind::Write, &key);
         Ok(none_if_not_found(self.write(&key, request).await)?.is_some())
     }
 
@@ -292,7 +293,8 @@ impl Client {
     }
 
     /// Returns the keys under `prefix` and their values. The result is not a snapshot: keys can
-    /// change while they are being listed.
+    /// change while they are being listed. For a prefix under `strong/`, it asks the voters, and
+    /// includes every write that was acknowledged before the call.
     ///
     /// # Errors
     /// Only the [common errors](Self#common-errors).
@@ -312,14 +314,15 @@ impl Client {
         options: ListOptions,
     ) -> Result<BTreeMap<String, Entry>> {
         let (prefix, limit) = (parse_prefix(prefix)?, options.limit.unwrap_or(usize::MAX));
-        let consistency = if options.quorum { "&consistency=quorum" } else { "" };
+        let asks_voters = options.quorum || (prefix.is_strong() && !options.local);
+        let consistency = if asks_voters { "&consistency=quorum" } else { "&consistency=local" };
         let path = prefix_path("scan", &prefix) + "?values=true&exact=true" + consistency;
         let (mut entries, mut next) = (BTreeMap::new(), Some(String::new()));
         let seen = self.nodes.seen.under(&prefix);
         while let Some(after) = next {
             let size = PAGE_KEYS_MAX.min(limit - entries.len());
             let path = format!("{path}&limit={size}&after={}", query_value(&after));
-            let request = Request::new(Method::GET, path, Kind::Read, prefix.is_strong());
+            let request = Request::new(Method::GET, path, Kind::Read, asks_voters);
             let page: ScanPage<'_> = self.nodes.send(request.after(seen.clone())).await?.body?;
             for item in page.items {
                 entries.insert(item.key.to_string(), self.entry(item)?);
@@ -463,7 +466,7 @@ impl Client {
         let key = parse_key(key)?;
         change.insert("expected", expected.json());
         let path = format!("{}?exact=true{query}", key_path("cas", &key));
-        let request = self.request(Method::POST, path, Kind::Conditional, &key);
+        let request = self.request(Method::POST, path, Kind::Write, &key);
         self.write(&key, request.json(&json!(change))).await
     }
 

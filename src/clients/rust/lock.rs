@@ -370,7 +370,7 @@ impl Lease {
             fields.insert("expected".to_owned(), expected.clone());
         }
         let (path, is_strong) = (key_path("cas", &self.key), self.key.is_strong());
-        let request = Request::new(Method::POST, path, Kind::Conditional, is_strong).json(&change);
+        let request = Request::new(Method::POST, path, Kind::Write, is_strong).json(&change);
         // Another node would grant a local lock a second time.
         Request { is_pinned: !is_strong, ..request }
     }

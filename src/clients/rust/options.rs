@@ -1,6 +1,6 @@
 //! A client's settings: its nodes, its token and its timeouts.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ impl Options {
     pub(crate) fn roots(&self) -> Result<Option<Vec<CertificateDer<'static>>>> {
         let Some(ca) = &self.ca else { return Ok(None) };
         let roots = CertificateDer::pem_file_iter(ca).and_then(Iterator::collect);
-        let roots: Vec<_> = roots.map_err(|why| unreadable(ca, why))?;
+        let roots: Vec<_> = roots.map_err(|why| unreadable("CA", why))?;
         if roots.is_empty() {
             return Err(Error::Invalid(format!("{} contains no certificate", ca.display())));
         }
@@ -69,8 +69,9 @@ impl Options {
     }
 }
 
-fn unreadable(file: &Path, why: impl std::fmt::Display) -> Error {
-    Error::Invalid(format!("cannot read {}: {why}", file.display()))
+/// Leaves out the path, which may be a token in the wrong place.
+fn unreadable(kind: &str, why: impl std::fmt::Display) -> Error {
+    Error::Invalid(format!("cannot read the {kind} file: {why}"))
 }
 
 /// The latest token, which is empty if there is none.
@@ -88,7 +89,7 @@ impl Token {
             ));
         }
         let text = match &file {
-            Some(file) => std::fs::read_to_string(file).map_err(|why| unreadable(file, why))?,
+            Some(file) => std::fs::read_to_string(file).map_err(|why| unreadable("token", why))?,
             None => options.token.clone().unwrap_or_default(),
         };
         Ok(Self { text: Mutex::new(text), file })

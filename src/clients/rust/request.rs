@@ -18,10 +18,8 @@ const UPLOAD_BYTES_PER_SECOND: u32 = 10_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Read,
-    /// A put or a delete, which has no condition that could pass twice.
+    /// If its key is local, only the node that got it knows whether it has run.
     Write,
-    /// Any other write. If its key is local, only the node that got it knows whether it has run.
-    Conditional,
     /// A write that is never sent again once it may have taken effect.
     Once,
 }
@@ -39,6 +37,8 @@ pub struct Request {
     pub(crate) body: Option<Bytes>,
     /// The caller's idempotency key.
     pub(crate) uuid: Option<Uuid>,
+    /// Whether the client makes up an idempotency key if the caller has none.
+    pub(crate) needs_uuid: bool,
     /// The writes that the node must have.
     pub(crate) seen: Tokens,
     /// These two replace the client's settings.
@@ -57,6 +57,7 @@ impl Request {
             headers: Vec::new(),
             body: None,
             uuid: None,
+            needs_uuid: kind == Kind::Write,
             seen: Tokens::default(),
             timeout: None,
             retry_for: None,
@@ -83,11 +84,18 @@ impl Request {
         Self::new(method, path.to_owned(), Kind::Once, false)
     }
 
-    /// A write of one key. For a local key, this is the same as [`Self::write`]. A write of a strong
-    /// key gets a uuid by which the voters recognize a retry, so it can be repeated on any node.
+    /// A write of one key, which gets a uuid. For a local key, it is otherwise the same as
+    /// [`Self::write`]. The voters recognize the retry of a strong write, so that can be repeated on
+    /// any node.
     pub fn write_key(method: Method, path: &str, key: &Key) -> Self {
-        let kind = if key.is_strong() { Kind::Conditional } else { Kind::Once };
-        Self::new(method, path.to_owned(), kind, key.is_strong())
+        let kind = if key.is_strong() { Kind::Write } else { Kind::Once };
+        Self::new(method, path.to_owned(), kind, key.is_strong()).needs_uuid(true)
+    }
+
+    /// Sets whether the write gets a uuid if the caller gives none. A node remembers a write with a
+    /// uuid, and drops it if the client has hung up by the time that it would be stored.
+    pub fn needs_uuid(self, needs_uuid: bool) -> Self {
+        Self { needs_uuid, ..self }
     }
 
     /// Adds a header.
@@ -174,8 +182,8 @@ mod tests {
         let (dated, undated) = (Some(Uuid::now_v7()), Some(Uuid::nil()));
         assert_eq!(rules("strong", None), (Kind::Once, false));
         assert_eq!(rules("a", dated), (Kind::Once, true));
-        assert_eq!(rules("strong/n", None), (Kind::Conditional, false));
-        assert_eq!(rules("strong/n", dated), (Kind::Conditional, false));
+        assert_eq!(rules("strong/n", None), (Kind::Write, false));
+        assert_eq!(rules("strong/n", dated), (Kind::Write, false));
         assert_eq!(rules("strong/n", undated), (Kind::Once, false));
     }
 }

@@ -120,8 +120,7 @@ impl Nodes {
     ) -> Result<(B, usize, bool), Box<Failed>> {
         let Request { kind, is_strong, is_pinned, .. } = *request;
         let (began, is_interactive) = (Instant::now(), self.is_interactive());
-        let has_own_uuid =
-            request.uuid.is_none() && matches!(kind, Kind::Write | Kind::Conditional);
+        let has_own_uuid = request.uuid.is_none() && request.needs_uuid;
         // The date in this kind of uuid lets the voters refuse a retry that they have forgotten.
         let mut uuid = has_own_uuid.then(Uuid::now_v7).or(request.uuid);
         let mut node = if is_strong { self.strong() } else { self.local() };
@@ -171,7 +170,7 @@ impl Nodes {
             let is_over = !is_first_round && (is_late || is_hopeless);
             if doubt.is_some() && kind == Kind::Once {
                 break error;
-            } else if doubt.is_some() && kind == Kind::Conditional && !is_strong {
+            } else if doubt.is_some() && !is_strong {
                 if is_over && !is_pinned {
                     self.fail_over(node, false);
                 } else {

@@ -4,6 +4,7 @@
 //! node. It ignores proxy settings and never follows redirects.
 
 use std::error::Error as StdError;
+use std::fmt;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -70,10 +71,10 @@ pub fn socket_of(url: &str) -> Option<&str> {
 /// Checks a node's URL and removes a trailing `/`.
 ///
 /// # Errors
-/// [`Error::Invalid`].
+/// [`Error::Invalid`], which does not quote the text, because any part of it may be a secret.
 pub fn check_url(text: &str) -> Result<String> {
     let fail = |problem: &str| {
-        Err(Error::Invalid(format!("`{text}` {problem}; use a URL like {DEFAULT_URL}")))
+        Err(Error::Invalid(format!("a node's address {problem}; use a URL like {DEFAULT_URL}")))
     };
     if socket_of(text).is_some() {
         return Ok(text.to_owned());
@@ -85,14 +86,36 @@ pub fn check_url(text: &str) -> Result<String> {
     if url.query().is_some() || url.fragment().is_some() {
         return fail("must not have a query or fragment");
     }
+    // A `/` in a password would turn the rest of it into the path, which errors show.
+    if url.path().contains('@') {
+        return fail("must not have `@` in its path, or `/` in its password");
+    }
     Ok(text.trim_end_matches('/').to_owned())
 }
 
+/// Removes the user name and the password from a URL that has been checked.
+fn without_credentials(url: &str) -> String {
+    match (url.split_once(':'), url.rsplit_once('@')) {
+        (Some((scheme, _)), Some((_, rest))) if socket_of(url).is_none() => {
+            format!("{scheme}://{rest}")
+        }
+        _ => url.to_owned(),
+    }
+}
+
 /// One node, and the connections to it. Cheap to clone.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct Endpoint {
     http: reqwest::Client,
+    /// What each request's URL begins with. It may have a password for a proxy.
+    base: String,
     url: String,
+}
+
+impl fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Endpoint").field(&self.url).finish()
+    }
 }
 
 impl Endpoint {
@@ -127,10 +150,11 @@ impl Endpoint {
             .tls_backend_preconfigured(tls)
             .build()
             .map_err(|why| Error::Invalid(format!("cannot start the HTTP client: {why}")))?;
-        Ok(Self { http, url })
+        let base = if socket_of(&url).is_some() { "http://localhost" } else { &url };
+        Ok(Self { http, base: base.to_owned(), url: without_credentials(&url) })
     }
 
-    /// The node's URL, without a trailing `/`.
+    /// The node's URL, without credentials or a trailing `/`.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
@@ -138,8 +162,7 @@ impl Endpoint {
 
     /// Begins a request. `path` must already be encoded, and may include a query string.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let base = if socket_of(&self.url).is_some() { "http://localhost" } else { &self.url };
-        self.http.request(method, format!("{base}{path}"))
+        self.http.request(method, format!("{}{path}", self.base))
     }
 
     /// Sends a request and waits for the response headers.

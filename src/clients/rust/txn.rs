@@ -94,7 +94,7 @@ impl Txn {
         let keys = self.keys()?;
         let is_strong = keys.iter().any(Key::is_strong);
         let is_write = self.success.iter().chain(&self.failure).any(Operation::is_write);
-        let kind = if is_write { Kind::Conditional } else { Kind::Read };
+        let kind = if is_write { Kind::Write } else { Kind::Read };
         let request = Request::new(Method::POST, "/txn?exact=true".to_owned(), kind, is_strong);
         let reply = nodes.send(request.json(&self.json()).after(nodes.seen.of(&keys))).await?;
         let TxnOutcome { succeeded, failed, results } =

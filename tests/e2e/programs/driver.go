@@ -229,7 +229,8 @@ func main() {
 				options = append(options, kvs.WithRetryFor(r.RetryFor.span()))
 			}
 			sessions[r.Client] = &session{}
-			sessions[r.Client].db, err = kvs.New(r.URL, os.Getenv("KVS_TOKEN"), "", options...)
+			token, ca := os.Getenv("KVS_TOKEN"), os.Getenv("KVS_CA")
+			sessions[r.Client].db, err = kvs.New(r.URL, token, ca, options...)
 		}
 		if err != nil {
 			panic(err)

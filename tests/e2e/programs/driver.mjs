@@ -24,7 +24,7 @@ function run(session, request) {
   const fields = Object.values(request.expected ?? {});
   const expected = fields.length === 2 ? request.expected : fields[0];
   const swapped = ({ swapped, version = null, value = null }) => ({ swapped, version, value });
-  let { nested, by, limit, quorum } = request;
+  let { nested, by, limit, local, quorum } = request;
   const append = async (old = '') => {
     if (nested) await db.update(nested, (old = '') => `${old}nested`);
     nested = undefined;
@@ -42,7 +42,7 @@ function run(session, request) {
     increment: () => db.increment(key, { by, ttl, signal }),
     patch: () => db.patch(key, request.patch, { ttl, signal }),
     async entries() {
-      const found = await db.list(key, { versions: true, limit, quorum });
+      const found = await db.list(key, { versions: true, limit, local, quorum });
       return [...found].map(([key, it]) => [key, it.value, it.version]);
     },
     touch: () => db.touch(key, ttl ?? null, { signal }),

@@ -27,6 +27,7 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
     increment  key, by, ttl          the sum
     patch      key, patch, ttl       the new JSON value
     entries    key, limit, quorum    [[KEY, TEXT, VERSION], ...]
+               local                 from the node's own copy
     copies     key, by, ttl          how many nodes have it, after waiting up to `ttl` for `by`
     touch      key, ttl              whether the key exists
     history    key                   [[TEXT, VERSION, is it a delete?], ...]
@@ -116,7 +117,7 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
 
         return later() if IS_ASYNC else old + value
 
-    options = {"versions": True, "limit": more.get("limit"), "quorum": more.get("quorum")}
+    options = {"versions": True, **{name: more.get(name) for name in ["limit", "local", "quorum"]}}
     calls = {
         "read": lambda: db.read(key),
         "expiry": lambda: db.read(key),

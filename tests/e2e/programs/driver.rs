@@ -35,6 +35,7 @@ struct Request {
     patch: Json,
     by: i64,
     limit: Option<usize>,
+    local: bool,
     quorum: bool,
     changes_only: bool,
 }
@@ -135,7 +136,8 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
             new.map(|it| it.parse::<Json>()).transpose()?.into()
         }
         "entries" => {
-            let options = ListOptions { limit: request.limit, quorum: request.quorum };
+            let options =
+                ListOptions { limit: request.limit, local: request.local, quorum: request.quorum };
             let all = db.list_with(key, options).await?.into_iter();
             all.map(|(key, it)| json!([key, it.value.text(), it.version])).collect()
         }

@@ -11,10 +11,10 @@ from decimal import Decimal
 from urllib.parse import quote
 
 import pytest
-from callers import Program
+from callers import LIBRARIES, Program, start_caller
 from faults import Proxy
 from projects import ROOT, SUFFIXES, TOOLS, rust_example
-from rig import DETECTING_FAILURES, Cluster, Uplink, eventually
+from rig import DETECTING_FAILURES, PATIENCE, Cluster, Uplink, eventually
 from rig.skipping import skip
 
 FAULTS = {
@@ -130,6 +130,54 @@ def outlive(command, nodes, fault):
     runs = [int(line.split()[1]) for line in worker.lines() + rival.finish()]
     assert runs == list(range(1, second.get("/kv/strong/runs").json() + 1))
     assert second.get("/kv/strong/leader").status == 404
+
+
+@pytest.mark.parametrize("language", LIBRARIES)
+def test_a_put_to_a_frozen_node_does_not_undo_the_next(language, project_for):
+    with three_nodes() as nodes:
+        first, second, _ = nodes
+        cluster = first.cluster
+        access = {"KVS_TOKEN": cluster.admin, "KVS_CA": "ca.pem"}
+        caller = start_caller(language, cluster, project_for, **access)
+        url = f"{first.url},{second.url}"
+        options = {"client": "door", "url": url, "timeout": 10, "retry_for": 5}
+        put = lambda value: caller(call="put", key="door", value=value, **options)
+        # A frozen node gets a request only on a connection whose handshake is over.
+        eventually("it writes", lambda: "result" in put("closed"))
+        FAULTS["frozen"](first)
+        assert put("open") == {"error": "outcome_unknown"}
+        eventually("it fails over", lambda: "result" in put("locked"))
+        first.process.send_signal(signal.SIGCONT)
+        first.reads("door", "locked")
+        # A node finishes the requests that it has got before it stops.
+        first.stop()
+        eventually("it is ready", first.start().is_ready)
+        revisions = first.get("/history/door").json()["revisions"]
+        assert {it["text"] for it in revisions} == {"closed", "locked"}
+
+
+SECRET = "hunter2"
+MISPLACED = [
+    {"KVS_TOKEN_FILE": SECRET},
+    {"KVS_TOKEN": f"{SECRET}\n{SECRET}"},
+    {"KVS_CA": SECRET},
+    {"KVS_URL": SECRET},
+    {"KVS_URL": f"me:{SECRET}@127.0.0.1:1"},
+    {"KVS_URL": f"http://me:{SECRET}@127.0.0.1:1"},
+    {"KVS_URL": f"http://me:{SECRET}/x@127.0.0.1:1"},
+]
+
+
+@pytest.mark.parametrize("language", [*SUFFIXES, "rust"])
+def test_no_error_shows_a_secret(language, project_for):
+    program = rust_example("swap") if language == "rust" else project_for(language)["swap"]
+    with Cluster("n1", tokens=True) as cluster:
+        [node] = cluster.start()
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        runs = [cluster.spawn(program, {"KVS_URL": node.url, **it}, **output) for it in MISPLACED]
+        printed = [run.communicate(timeout=PATIENCE)[0] for run in runs]
+        assert all(run.returncode for run in runs), printed
+        assert [text for text in printed if SECRET in text] == []
 
 
 def test_values_keep_their_form_and_no_update_is_lost(project, nodes):

@@ -160,14 +160,9 @@ def fails_once(scene, call, kind, fault, then):
         scene.key = f"strong/@{scene.key}"
     before, after = CALLS[call]
     version = before and scene.set(before, scene.n1)
-    if is_strong and call == "list":
-        copy = f"/kv/{scene.key}?consistency=local"
-        eventually(
-            "it is listed", lambda: scene.n1.get(copy).body == scene.n2.get(copy).body == b"old"
-        )
     first, second = scene.connect(scene.n1, scene.n2 if is_gone else scene.n1)
     has_happened = Future()
-    is_pinned = not is_strong and (is_cli or call not in ("put", "delete"))
+    is_pinned = not is_strong
     timeout = TIMEOUT if fault == "answer late" else 0
     if timeout:
         scene.options["timeout"] = timeout
@@ -222,17 +217,14 @@ def fails_once(scene, call, kind, fault, then):
     assert answer == UNKNOWN or not cannot_know or (is_cli and fault == "answer late"), answer
     if is_pinned and fault != "refused":
         assert not [one for one in second.requests if one.is_write]
-    if not is_cli:
+    if not (is_cli and is_strong):
         uuid = tries[0].headers["idempotency-key"]
         same = [one for one in tries if one.headers["idempotency-key"] == uuid]
         assert UUID(uuid).version == 7 and "kvs-retry" not in same[0].headers
         assert fault == "refused" or all(one.headers["kvs-retry"] == "true" for one in same[1:])
 
-    # A node that has not heard of a late put or delete cannot know that another has stored it.
     effects = scene.effects()
-    may_repeat = not is_strong and not is_pinned and fault == "request late" and is_gone
-    assert len(effects) <= (2 if may_repeat else 1), effects
-    assert len({effect["uuid"] for effect in effects}) == len(effects)
+    assert len(effects) <= 1, effects
     if has_rival:
         before, after = "rival", "rivalnew"
     if answer != UNKNOWN:
@@ -282,13 +274,15 @@ def a_lost_swap_has_a_large_value_if_the_token_may_read_it(scene):
 
 
 def a_repeated_put_does_not_bring_back_a_swapped_version(scene):
-    first, _ = scene.connect(scene.n1, scene.n2)
+    """The proxy sends the retry to another node."""
+    [first] = scene.connect(scene.n1)
     swapped = Future()
 
     def lose_the_answer(request):
         with scene.gate:
             uuid = request.forward().json()["uuid"]
             scene.settles("open")
+            first.node = scene.n2
             swapped.set_result((uuid, scene.swap(scene.n2, uuid, "A")))
 
     first.inject(lose_the_answer)
@@ -328,6 +322,7 @@ def waits_for_a_lost_write_only_for_a_while(scene, put):
         with scene.gate:
             request.forward()
             scene.settles("new")
+            first.node = scene.n2
 
     if put == "already stored":
         first.inject(lose_the_answer)
@@ -388,9 +383,16 @@ def hang(request):
     request.wait_for_hangup(PATIENCE)
 
 
+def refuse(_):
+    """Answers like a node that is stopping, which leaves no doubt."""
+    headers = {"Kvs-Node": "00000000-0000-0000-0000-000000000001", "Retry-After": "1"}
+    problem = {"type": "", "title": "", "status": 503, "code": "shutting_down", "detail": ""}
+    return Response(503, json.dumps(problem).encode(), headers)
+
+
 def returns_to_its_first_node(scene, key):
     first, second = scene.connect(scene.n1, scene.n2)
-    first.inject(lambda request: None)
+    first.inject(refuse)
     put = partial(scene.result, "put", key=f"{key}/{scene.key}", value="new")
     assert put() and second.requests
     eventually("it returns", lambda: put() and sum(it.is_write for it in first.requests) > 1)
@@ -542,9 +544,11 @@ def lists_versions_up_to_a_limit_and_from_the_quorum(scene):
     [proxy] = scene.connect(scene.n2)
     put = lambda key: [key, "x", version_of(scene.n1.put(f"/kv/{key}", "x").json())]
     rows = [put(f"{folder}/{name}") for name in "abc"]
-    assert scene.result("entries", key=folder, quorum=True) == rows
+    scope = lambda: proxy.requests[-1].response.headers["kvs-scope"]
+    assert scene.result("entries", key=folder) == rows and scope() == "quorum"
     assert scene.result("entries", key=folder, quorum=True, limit=2) == rows[:2]
-    assert all("consistency=quorum" in it.path for it in proxy.requests)
+    eventually("it has a copy", lambda: scene.result("entries", key=folder, local=True) == rows)
+    assert scope() == "local"
     assert scene.call("entries", quorum=True) == {"error": "bad_request"}
 
 
@@ -630,13 +634,13 @@ def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
 def waits_for_copies_on_the_node_that_took_the_write(scene, write):
     first, second = scene.connect(scene.n1, scene.n2)
     scene.set("old", scene.n1)
-    is_lost = write == "put"
-    if is_lost:
-        first.inject(lambda request: None)
+    is_refused = write == "put"
+    if is_refused:
+        first.inject(refuse)
     assert "result" in scene.perform(write)
-    writer = second if is_lost else first
+    writer = second if is_refused else first
     # A call for another key moves the client on to the other node.
-    writer.inject(lambda request: None)
+    writer.inject(refuse)
     scene.result("put", key=f"{scene.name}/other", value="x")
     assert scene.result("copies", by=2, ttl=PATIENCE) == 2
     assert scene.call("copies", by=3, ttl=1) == {"error": "bad_request"}
@@ -702,7 +706,7 @@ def table(language):
     if language == "cli":
         return
     yield (a_lost_swap_has_a_large_value_if_the_token_may_read_it,)
-    for call in [*CONDITIONAL, "delete_if", "touch"]:
+    for call in [*CONDITIONAL, "put", "delete", "delete_if", "touch"]:
         yield a_proxys_error_leaves_the_outcome_in_doubt, call, "503"
     for status in ["200", "408", "500", "502", "504", "524"]:
         yield a_proxys_error_leaves_the_outcome_in_doubt, "update", status
@@ -783,13 +787,15 @@ def test_a_late_put_does_not_bring_back_a_swapped_version_by_a_merge(language, p
     caller = start_caller(language, n1.cluster, project_for)
     with ExitStack() as stack:
         scene = Scene(stack, language, language, None, caller, [n1, n2, None])
-        first, _ = scene.connect(n1, n2)
-        first.inject(lambda request: None)
+        [first] = scene.connect(n1)
+        # The proxy holds the first attempt back, and sends the retry to another node.
+        first.inject(lambda request: setattr(first, "node", n2))
         n1.cut()
         stack.callback(n1.heal)
         scene.result("put", value="open")
         uuid = n2.get(f"/kv/{scene.key}?format=envelope").json()["uuid"]
         assert scene.swap(n2, uuid, "A") == 200
+        first.node = n1
         assert first.requests[0].forward().status == 201
         n1.heal()
         scene.settles("open")

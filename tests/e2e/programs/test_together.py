@@ -50,7 +50,8 @@ class Process:
 
     def writes_to(self, node):
         key = f"where/{next(NUMBERS)}"
-        self.result("put", key, value="")
+        # A node that fails leaves a put in doubt, and only later calls fail over.
+        eventually(f"{self.name} writes", lambda: "result" in self.call("put", key, value=""))
         found = node.get(f"/kv/{key}?format=envelope")
         return found.status == 200 and found.json()["origin"] == found.headers["kvs-node"]
 

@@ -310,7 +310,9 @@ async fn store(
         Mismatch::Lifetime(_) | Mismatch::Value => {}
     }
     let path = key_path("kv", &record.key) + &ttl.map(TtlOption::query).unwrap_or_default();
+    // The uuids of a large import would make the node forget those of other clients.
     let mut request = NodeRequest::write_key(Method::PUT, &path, &record.key)
+        .needs_uuid(record.key.is_strong())
         .header(CONTENT_TYPE, record.content_type.as_str());
     if args.if_absent {
         request = request.header(IF_NONE_MATCH, "*");

@@ -105,7 +105,7 @@ class Calls:
         exists, lifetime = True, duration(ttl)
         while True:
             query = "" if exists else f"?ttl={lifetime}"
-            request = self._request("PATCH", "kv", key, query, Kind.CONDITIONAL)
+            request = self._request("PATCH", "kv", key, query, Kind.WRITE)
             request.body = as_patch(patch)
             if ttl is not None:
                 request.headers["If-Match" if exists else "If-None-Match"] = "*"
@@ -123,7 +123,7 @@ class Calls:
         """
         query = f"?ttl={duration(ttl) or 'none'}"
         with ignoring("key_not_found"):
-            await self._write(key, self._request("POST", "touch", key, query, Kind.CONDITIONAL))
+            await self._write(key, self._request("POST", "touch", key, query, Kind.WRITE))
             return True
         return False
 
@@ -136,25 +136,34 @@ class Calls:
         return []
 
     async def list(
-        self, prefix: str, *, versions: bool = False, limit: int | None = None, quorum: bool = False
+        self,
+        prefix: str,
+        *,
+        versions: bool = False,
+        limit: int | None = None,
+        local: bool = False,
+        quorum: bool = False,
     ) -> dict[str, Any]:
         """Returns a dict of the keys under `prefix` and their values, in key order. The result is
-        not a snapshot: keys can change while they are being listed.
+        not a snapshot: keys can change while they are being listed. For a prefix under `strong/`,
+        it asks the voters, and includes every write that was acknowledged before the call.
 
         - `versions` returns an `Entry` for each key, as `read` does.
         - `limit` returns only so many keys.
-        - `quorum` asks the voters instead of the node's own copy, so that the result includes every
-          acknowledged write. The prefix must be under `strong/`.
+        - `local` reads strong keys from the node's own copy, which works offline but may be stale.
+        - `quorum` insists on asking the voters, even with `local`. It fails outside `strong/`.
         """
         if limit is not None and limit < 1:
             raise ValueError("limit must be at least 1")
         seen, left = self._nodes.seen.under(prefix), limit or math.inf
-        path = f"/scan/{quote(prefix)}?values=true" + ("&consistency=quorum" if quorum else "")
+        asks_voters = quorum or (is_strong(f"{prefix}/") and not local)
+        consistency = "quorum" if asks_voters else "local"
+        path = f"/scan/{quote(prefix)}?values=true&consistency={consistency}"
         values: Object = {}
         page: Object = {"next": ""}
         while "next" in page and left > 0:
             query = f"&limit={min(left, 1000)}&after={quote(page['next'])}"
-            request = Request("GET", path + query, Kind.READ, is_strong(f"{prefix}/"), seen=seen)
+            request = Request("GET", path + query, Kind.READ, asks_voters, seen=seen)
             page = (await send(self._nodes, request)).body
             for item in page["items"]:
                 values[item["key"]] = entry_of(item) if versions else decode(item)
@@ -224,7 +233,7 @@ class Calls:
     async def _swap(
         self, key: str, expected: Expected, change: Object, query: str
     ) -> Version | None:
-        request = self._request("POST", "cas", key, query, Kind.CONDITIONAL)
+        request = self._request("POST", "cas", key, query, Kind.WRITE)
         request.body = as_json({"expected": expectation(expected), **change})
         return await self._write(key, request)
 

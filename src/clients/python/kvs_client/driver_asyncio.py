@@ -18,7 +18,7 @@ from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, TypeVar
 from urllib.parse import SplitResult
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 import aiohttp
 from urllib3.util import wait_for_read
@@ -119,10 +119,11 @@ class _Session:
     """A client's connections in one event loop."""
 
     def __init__(self, tls: ssl.SSLContext | None) -> None:
+        connector = _Connector(tls)
         self.http = aiohttp.ClientSession(
-            connector=_Connector(tls),
+            connector=connector,
             cookie_jar=aiohttp.DummyCookieJar(),
-            middlewares=[_send_once],
+            middlewares=[connector.send_once],
             skip_auto_headers=["Accept-Encoding", "Content-Type"],
         )
         self.unfinished: WeakSet[aiohttp.ClientResponse] = WeakSet()
@@ -134,8 +135,33 @@ class _Connector(aiohttp.TCPConnector):
         # Calls that wait on a node would fill any limit, and hold up the others.
         super().__init__(limit=0, ssl=tls or True)
         self._kvs_used: WeakSet[object] = WeakSet()
+        self._kvs_transports: WeakKeyDictionary[object, asyncio.Transport | None]
+        self._kvs_transports = WeakKeyDictionary()
 
-    async def connect(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
+    async def send_once(
+        self, request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
+    ) -> aiohttp.ClientResponse:
+        """If aiohttp saw its own error, it would repeat a put or a delete, and hide the doubt."""
+        try:
+            return await send(request)
+        except BaseException as cause:
+            # Closing TLS in good order keeps the socket open until the node answers. A frozen node
+            # has to find it closed, or it would store a write that the client has given up on.
+            transport = self._kvs_transports.get(request)
+            if transport and transport.is_closing():
+                transport.abort()
+            if isinstance(cause, _ERRORS):
+                raise _as_failure(cause) from cause
+            raise
+
+    async def connect(
+        self, req: aiohttp.ClientRequest, *arguments: Any, **options: Any
+    ) -> aiohttp.connector.Connection:
+        connection = await self._connect_live(req, *arguments, **options)
+        self._kvs_transports[req] = connection.transport
+        return connection
+
+    async def _connect_live(self, *arguments: Any, **options: Any) -> aiohttp.connector.Connection:
         """A loop that has stalled has not noticed yet which idle connections were closed."""
         while True:
             connection = await super().connect(*arguments, **options)
@@ -163,16 +189,6 @@ async def _close_later(
             for response in [*unfinished]:
                 _Response(response).close()
             await session.close()
-
-
-async def _send_once(
-    request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
-) -> aiohttp.ClientResponse:
-    """If aiohttp saw its own error, it would repeat a put or a delete, and hide that it is in doubt."""
-    try:
-        return await send(request)
-    except _ERRORS as cause:
-        raise _as_failure(cause) from cause
 
 
 def _as_failure(cause: Exception) -> Failure:

@@ -177,4 +177,4 @@ class Lock:
 
     def _request(self, expected: Object, change: Object) -> Request:
         body = as_json({"expected": expected, **change})
-        return Request("POST", f"/cas/{quote(self._key)}", Kind.CONDITIONAL, True, body)
+        return Request("POST", f"/cas/{quote(self._key)}", Kind.WRITE, True, body)

@@ -1,4 +1,7 @@
-"""A client's settings: its nodes and its token."""
+"""A client's settings: its nodes and its token.
+
+Errors never quote a setting, because any of them may be a secret in the wrong place.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +17,11 @@ File = Union[str, "os.PathLike[str]"]
 
 def parse_urls(text: str | None) -> list[SplitResult]:
     text = text or os.environ.get("KVS_URL") or "http://127.0.0.1:8080"
+    if any(mark in text for mark in "@?#"):
+        raise ValueError("a node's URL cannot have a user name, a query or a fragment")
     urls = [urlsplit(one.strip().rstrip("/")) for one in text.split(",")]
     if any(url.scheme not in ("http", "https") for url in urls):
-        raise ValueError(f"each URL must start with http:// or https://: {text}")
-    if any(url.query or url.fragment or "@" in url.netloc for url in urls):
-        raise ValueError("a node's URL cannot have a user name, a query or a fragment")
+        raise ValueError("each URL must start with http:// or https://")
     return urls
 
 
@@ -35,11 +38,26 @@ class Token:
         if not file:
             text = text or os.environ.get("KVS_TOKEN")
         self.file = None if text else file or os.environ.get("KVS_TOKEN_FILE")
-        self._text = (Path(self.file).read_text() if self.file else text or "").strip()
+        self._text = _checked(_read(self.file) if self.file else text or "")
 
     def header(self) -> dict[str, str]:
         if self.file:
-            # The file may be empty or missing for a moment while it is replaced.
-            with suppress(OSError):
-                self._text = Path(self.file).read_text().strip() or self._text
+            # The file may be missing, empty or malformed for a moment while it is replaced.
+            with suppress(OSError, ValueError):
+                self._text = _checked(_read(self.file)) or self._text
         return {"Authorization": f"Bearer {self._text}"} if self._text else {}
+
+
+def _read(file: File) -> str:
+    try:
+        return Path(file).read_text(errors="replace")
+    except OSError as error:
+        raise OSError(error.errno, f"cannot read the token file: {error.strerror}") from None
+
+
+def _checked(token: str) -> str:
+    """The HTTP library would quote a header that it refuses."""
+    token = token.strip()
+    if not (token.isascii() and token.isprintable()):
+        raise ValueError("the token contains invalid characters, such as a line break")
+    return token

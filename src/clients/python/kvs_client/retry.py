@@ -24,8 +24,7 @@ FINAL = ("precondition_failed", "patch_failed", "not_json")
 
 class Kind(Enum):
     READ = auto()
-    WRITE = auto()  # a put or a delete, which has no condition that could pass twice
-    CONDITIONAL = auto()  # if its key is local, only the node that got it knows whether it has run
+    WRITE = auto()  # if its key is local, only the node that got it knows whether it has run
 
 
 @dataclass
@@ -75,7 +74,7 @@ async def send(nodes: Nodes, request: Request) -> Reply:
         in_doubt |= kind is not Kind.READ and error._in_doubt
         if not error._is_temporary:
             break
-        if in_doubt and kind is Kind.CONDITIONAL and not is_strong:
+        if in_doubt and not is_strong:
             (nodes.leave if is_over else nodes.suspect)(node, False)
             # A proxy that has lost its node would send the retry to another.
             if error.code == "unavailable" and error._status:

@@ -16,7 +16,7 @@ Steps = Sequence[Mapping[str, Any]]
 async def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) -> Object:
     compare, operations = [*map(_comparison, compare)], [*success, *failure]
     keys = [one.get("key", "") for one in compare] + _keys(operations)
-    kind = Kind.READ if all("get" in one for one in operations) else Kind.CONDITIONAL
+    kind = Kind.READ if all("get" in one for one in operations) else Kind.WRITE
     body = as_json({"compare": compare, "success": success, "failure": failure})
     request = Request("POST", "/txn", kind, any(map(is_strong, keys)), body, nodes.seen.of(keys))
     reply = await send(nodes, request)
