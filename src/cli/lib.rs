@@ -17,6 +17,7 @@ mod hints;
 mod manual;
 mod offline;
 mod output;
+mod secrets;
 mod serve;
 mod words;
 
@@ -376,10 +377,12 @@ pub fn main() -> ExitCode {
 /// status.
 fn print_usage(error: &clap::Error) -> u8 {
     let json = error.use_stderr() && hints::asks_for_json(std::env::args_os());
+    let text = error.to_string();
     if json {
-        let text = error.to_string();
         let error = CliError::Usage(text.trim_start_matches("error: ").trim_end().to_owned());
         print_error(&error, Format::Json);
+    } else if error.use_stderr() && secrets::hide(&text) != text {
+        print_line(text.trim_end());
     } else {
         // The reader may have closed the pipe.
         let _ = error.print();
@@ -432,6 +435,7 @@ fn notice(text: &str) {
 /// Prints a line to standard error, ignoring write failures. A running node sends it through the
 /// logger, so that a full pipe cannot block shutdown.
 fn print_line(line: &str) {
+    let line = &secrets::hide(line);
     if log::print(line) {
         log::flush();
     } else {

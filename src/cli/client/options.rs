@@ -21,7 +21,7 @@ pub(crate) struct ClientOptions {
     /// URL of the node, or several separated by commas. A request fails over to the next node only
     /// if it cannot take effect twice. The default is `unix:/run/kvs/kvs.sock` if you may use that
     /// socket, and otherwise `http://127.0.0.1:8080`
-    #[arg(long, global = true, env = "KVS_URL", value_name = "URL")]
+    #[arg(long, global = true, env = "KVS_URL", hide_env_values = true, value_name = "URL")]
     pub url: Option<String>,
     /// CA certificates (PEM) for verifying an https:// node, usually the cluster's `ca.pem`.
     /// Defaults to the system trust store
@@ -90,7 +90,9 @@ impl ClientOptions {
         if let Some(text) = text {
             options.token = Some(check_token(&text.to_string_lossy())?);
         } else if let Some(file) = file {
-            let text = std::fs::read_to_string(&file).map_err(CliError::file("read", &file))?;
+            // What seems to be a missing file may be the token itself.
+            let name = "the token file (--token-file or KVS_TOKEN_FILE)".as_ref();
+            let text = std::fs::read_to_string(&file).map_err(CliError::file("read", name))?;
             let token = check_token(&text)?;
             // A pipe can only be read once.
             if file.is_file() {
@@ -119,7 +121,7 @@ fn env_var(name: &str) -> Option<OsString> {
 }
 
 fn check_url(text: &str) -> Result<String> {
-    transport::check_url(text).map_err(|why| CliError::Usage(format!("--url (or KVS_URL) {why}")))
+    transport::check_url(text).map_err(|why| CliError::Usage(format!("--url (or KVS_URL): {why}")))
 }
 
 #[cfg(test)]

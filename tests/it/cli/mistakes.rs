@@ -47,16 +47,8 @@ fn command_line_errors_name_the_problem_and_the_fix() {
         ),
         (&["txn", "-"], "{\"compare\": [}", &["not valid JSON", "nothing was sent"]),
         // Addresses.
-        (
-            &["--url", "127.0.0.1:8080", "get", "k"],
-            "",
-            &["`127.0.0.1:8080`", "use a URL like http://"],
-        ),
-        (
-            &["--url", "localhost:8080", "get", "k"],
-            "",
-            &["`localhost:8080`", "use a URL like http://"],
-        ),
+        (&["--url", "127.0.0.1:8080", "get", "k"], "", &["--url", "use a URL like http://"]),
+        (&["--url", "localhost:8080", "get", "k"], "", &["--url", "use a URL like http://"]),
         (&["--url", "https://h", "--ca", "/no/ca", "get", "k"], "", &["/no/ca", "--ca"]),
         (&["--url", "http://127.0.0.1:1", "get", "k"], "", &["cannot reach", "kvs serve", "--url"]),
         // Imports.
