@@ -142,7 +142,7 @@ verify() {
 call() {
     [[ -z ${skipped[$1]:-} || -z ${4:-} ]] || return 0
     { cat "$dir/host.sh" && printf '\0' && { [[ -z ${4:-} ]] || tar -ch -C "$4" .; }; } |
-        "${limit[@]}" ssh "${ssh_options[@]}" "$2" "$3"
+        "${limit[@]}" ssh "${ssh_options[@]}" -- "$2" "$3"
 }
 
 # attempt NODE LOGIN@HOST COMMAND [PAYLOAD]: like `call`, but a host that hangs holds up no other.

@@ -51,6 +51,7 @@ use self::offline::{config, identity, repair, token, verify};
 use self::output::{Format, Output};
 use kvs_core::model::Key;
 use kvs_runtime::clock::Clock;
+use kvs_runtime::escape::escape_invisible;
 use kvs_runtime::telemetry::log;
 
 const AFTER_HELP: &str = "\
@@ -315,6 +316,18 @@ enum Command {
     },
 }
 
+impl Command {
+    /// Whether it prints credentials, or all the values under a prefix.
+    fn prints_secrets(&self) -> bool {
+        matches!(
+            self,
+            Self::Site(site::SiteCommand::Add { .. } | site::SiteCommand::Rekey { .. })
+                | Self::Token(token::TokenCommand::New(_) | token::TokenCommand::Renew(_))
+                | Self::Export(_)
+        )
+    }
+}
+
 /// Returns the definition of the command line.
 fn command() -> clap::Command {
     Arguments::command().mut_subcommands(|command| match command.get_name() {
@@ -392,6 +405,12 @@ fn print_usage(error: &clap::Error) -> u8 {
 
 /// Runs the command, reports a failure on standard error, and returns the exit status.
 fn run(arguments: Arguments) -> ExitCode {
+    if arguments.command.prints_secrets()
+        && let Err(error) = output::make_stdout_private()
+    {
+        // The file belongs to another user, or its file system has no modes.
+        notice(&format!("warning: other users may read the output; cannot set its mode: {error}"));
+    }
     // Standard output must stay unlocked, because a node prints its ready line from another thread.
     let mut stdout = BufWriter::new(io::stdout());
     let format = arguments.output;
@@ -419,7 +438,7 @@ fn exit_status(done: Result, format: Format) -> u8 {
 /// Prints an error to standard error in the requested format.
 fn print_error(error: &CliError, format: Format) {
     match (format, error) {
-        (Format::Json, _) => print_line(&output::escape_invisible(&error.json())),
+        (Format::Json, _) => print_line(&escape_invisible(&error.json())),
         (Format::Text, CliError::Config(_) | CliError::Faults(_)) => {
             error.to_string().lines().for_each(notice);
         }

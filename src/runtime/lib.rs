@@ -4,6 +4,7 @@
 //! - [`certificate`]: creates, loads and reloads TLS certificates.
 //! - [`clock`]: the only source of time and randomness, which the simulator replaces.
 //! - [`config`]: the settings.
+//! - [`escape`]: makes stored text safe to show.
 //! - [`net`]: opens sockets.
 //! - [`telemetry`]: logs and metrics.
 
@@ -11,5 +12,6 @@ pub mod blocking;
 pub mod certificate;
 pub mod clock;
 pub mod config;
+pub mod escape;
 pub mod net;
 pub mod telemetry;

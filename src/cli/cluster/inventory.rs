@@ -200,6 +200,7 @@ impl Reader {
                 self.check_unique("keys".into()).map(|()| self.inventory.keys = dir.into())
             }
             ["login", user] => {
+                check_not_option(user)?;
                 self.check_unique("login".into()).map(|()| self.inventory.login = user.into())
             }
             ["node", name, address] => self.add_node(name, address, address),
@@ -223,6 +224,7 @@ impl Reader {
     }
 
     fn add_node(&mut self, name: &str, address: &str, ssh: &str) -> Result<(), String> {
+        check_not_option(ssh)?;
         let address = normalize_host(address)?;
         let node = Node { ssh: ssh.to_owned(), ..Node::parse(&format!("{name}={address}"))? };
         self.check_unique(format!("the node {name}"))?;
@@ -249,6 +251,16 @@ impl Reader {
         self.inventory.environment.extend(["KVS_", &variable, "=\"", &escaped, "\"\n"]);
         Ok(())
     }
+}
+
+/// Messages suggest ssh commands with these words, and ssh itself may pass them to a `ProxyCommand`.
+fn check_not_option(word: &str) -> Result<(), String> {
+    if word.starts_with('-') {
+        return Err(format!(
+            "ssh would take `{word}` for an option; put options in ~/.ssh/config instead"
+        ));
+    }
+    Ok(())
 }
 
 /// Returns a host name or an IP address in its plainest form.
@@ -283,6 +295,14 @@ fn check_settable(key: &str, value: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_host_or_login_can_be_an_option_of_ssh() {
+        for text in ["node a 10.0.0.1 -oPort=1", "login -oPort=1\nnode a 10.0.0.1"] {
+            let error = Inventory::parse(Path::new("cluster.conf"), text).unwrap_err();
+            assert!(error.to_string().contains("`-oPort=1` for an option"), "{error}");
+        }
+    }
 
     #[test]
     fn an_inventory_may_have_comments_host_names_ipv6_nat_and_any_line_ends() {

@@ -10,11 +10,13 @@ use std::io::{self, IsTerminal, Write, stdout};
 
 use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
+use rustix::fs::{FileType, Mode, fchmod, fstat};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 use super::error::{CliError, Result};
 use super::words::relative_time;
 use kvs_runtime::clock::Clock;
+use kvs_runtime::escape::{escape_invisible, is_invisible};
 
 /// A shortened UUID keeps its last digits, because the first ones are a timestamp.
 pub(crate) const SHORT_ID_CHARS: usize = 8;
@@ -43,6 +45,16 @@ pub(crate) fn terminal_width() -> Option<u16> {
     }
     let size = terminal_size::terminal_size_of(io::stdout());
     Some(size.map_or(TERMINAL_COLUMNS, |(width, _)| width.0))
+}
+
+/// Closes standard output to other users if it is a file. The shell has created it with its own umask.
+pub(crate) fn make_stdout_private() -> io::Result<()> {
+    let mode = fstat(stdout())?.st_mode;
+    let is_shared = Mode::from_raw_mode(mode).intersects(Mode::RWXG | Mode::RWXO);
+    if FileType::from_raw_mode(mode) == FileType::RegularFile && is_shared {
+        fchmod(stdout(), Mode::RUSR | Mode::WUSR)?;
+    }
+    Ok(())
 }
 
 /// The destination and format for a command's results.
@@ -182,26 +194,6 @@ impl<'a> Output<'a> {
 
 fn is_printable(c: char) -> bool {
     !c.is_control() || matches!(c, '\n' | '\r' | '\t')
-}
-
-/// Returns whether `c` can hide or reorder text, or control a terminal, and yet is allowed
-/// unescaped in JSON. Joiners are exempt, because emoji and several scripts need them.
-fn is_invisible(c: char) -> bool {
-    matches!(c, '\u{7f}'..='\u{9f}' | '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}')
-        || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
-}
-
-/// Writes invisible characters as `\uXXXX`, which does not change the meaning of JSON.
-pub(crate) fn escape_invisible(text: &str) -> String {
-    let mut safe = String::with_capacity(text.len());
-    for c in text.chars() {
-        if is_invisible(c) {
-            let _ = write!(safe, "\\u{:04x}", u32::from(c));
-        } else {
-            safe.push(c);
-        }
-    }
-    safe
 }
 
 /// Escapes control characters and invisible characters.
@@ -461,6 +453,15 @@ mod tests {
         assert_eq!(printable("a\u{1b}[31mü\n\u{9b}"), "a\\u{1b}[31mü\\n\\u{9b}");
         let mut grid = Grid::new(&["A", "B", "C"]);
         assert_eq!(grid.page(&rows(&[["a\nb", "", "c"]]), None).lines().count(), 2);
+    }
+
+    #[test]
+    fn a_value_cannot_overwrite_its_own_line_on_a_terminal() {
+        let mut bytes = Vec::new();
+        let mut out = Output::new(&mut bytes, Format::Text);
+        out.set_terminal(Some(80), false);
+        out.text_value(b"rm -r ~\recho hello\r\nbye\r", "text/plain").unwrap();
+        assert_eq!(bytes, b"rm -r ~\\u000decho hello\r\nbye\\u000d\n");
     }
 
     #[test]

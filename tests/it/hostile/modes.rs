@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::support::Testbed;
-use crate::support::command::{binary, clean, finish, in_terminal, kvs};
+use crate::support::command::{binary, clean, finish, in_terminal, kvs, mode};
 use crate::support::node::Surroundings;
 
 /// Lists `path` recursively with file modes. A running node may delete a file meanwhile.
@@ -78,5 +78,25 @@ async fn a_node_keeps_what_it_writes_from_other_users() {
     let node = node.restart().await;
     for (path, what) in [(dir.to_str().expect("text"), "data"), (&*site.file("secret"), "secret")] {
         node.logs(&["WARN", path, what, "chmod -R go= "]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_file_that_the_shell_opens_for_a_secret_becomes_private() {
+    let node = Testbed::clustered().node("n1", &[]).await;
+    node.client.put("/kv/a", "secret").await.expect(201);
+    for (line, expected) in [
+        ("site add shop --read a", 0o600),
+        ("site rekey shop", 0o600),
+        ("token key --file ops.key", 0o644),
+        ("token new --key ops.key --scope admin --expires 1h", 0o600),
+        ("export", 0o600),
+        ("status", 0o644),
+    ] {
+        let mut shell = clean("sh");
+        shell.args(["-c", &format!("umask 022; rm -f printed; \"$0\" {line} >printed")]);
+        shell.arg(binary()).env("KVS_URL", node.url()).current_dir(&node.place.dir);
+        finish(shell, b"").expect(0);
+        assert_eq!(mode(&node.place.dir.join("printed")), expected, "{line}");
     }
 }

@@ -12,6 +12,7 @@ use serde::Serialize;
 
 use crate::engine::Pinned;
 use crate::engine::pinned::unpin;
+use kvs_runtime::escape::escape_invisible;
 
 /// A full log has about this many files. Space is reclaimed by deleting the oldest one.
 const FILES: u64 = 8;
@@ -109,7 +110,8 @@ impl AuditFiles {
         let mut file = self.newest.insert(newest).file.clone();
         let mut lines = Vec::new();
         for (n, event) in (self.next..).zip(events) {
-            serde_json::to_writer(&mut lines, &NumberedLine { n, event })?;
+            let line = serde_json::to_string(&NumberedLine { n, event })?;
+            lines.extend_from_slice(escape_invisible(&line).as_bytes());
             lines.push(b'\n');
         }
         let mut length = file.metadata()?.len();
@@ -227,6 +229,17 @@ mod tests {
         let numbers = append(&mut files, 5000);
         assert_eq!(numbers, (numbers[0]..=5000).collect::<Vec<_>>());
         assert!((BYTES_MAX * 3 / 4..=BYTES_MAX).contains(&(text(&files).len() as u64)));
+    }
+
+    #[test]
+    fn a_line_cannot_steer_a_terminal() {
+        let home = tempfile::tempdir().unwrap();
+        let mut files = open(home.path());
+        let key = "a\u{9b}2J\u{202e}\u{fc}";
+        files.append(&[json!({ "key": key })]);
+        let line = text(&files);
+        assert!(line.contains("a\\u009b2J\\u202e\u{fc}"), "{line:?}");
+        assert_eq!(serde_json::from_str::<Value>(&line).unwrap()["key"], key);
     }
 
     #[test]
