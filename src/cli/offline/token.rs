@@ -237,11 +237,8 @@ async fn revoke(client: &Client, jti: String, out: &mut Output<'_>) -> Result {
     let request =
         NodeRequest::for_this_node(Method::POST, "/access/revocations").body(body.to_string());
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
-    let Revocation { jti, kept_until, .. } = client.parse(&body)?;
-    out.json_or_text(
-        &body,
-        &format!("revoked token {jti}; the revocation is kept until {kept_until}"),
-    )
+    let Revocation { jti, .. } = client.parse(&body)?;
+    out.json_or_text(&body, &format!("revoked token {jti}"))
 }
 
 /// Accepts a token or a token ID and returns the ID. Anything else would appear to succeed without

@@ -135,7 +135,7 @@ impl Node {
             // The hub narrows this once it has heard from the other nodes.
             store.maintenance().hold(Holds::all());
         }
-        start_maintenance(&config, &store, &mut tasks);
+        start_maintenance(&store, &mut tasks);
         let members = watch::Sender::new(vec![(me.clone(), MemberState::Alive)]);
         let has_departed = CancellationToken::new();
         let has_sources = !config.gossip.seeds.is_empty() || store.sessions().must_sync();
@@ -292,7 +292,7 @@ impl Tasks {
     }
 }
 
-fn start_maintenance(config: &Arc<Config>, store: &Store, tasks: &mut Tasks) {
+fn start_maintenance(store: &Store, tasks: &mut Tasks) {
     tasks.start("the audit log", |stop| store.maintenance().run_audit_log(stop));
     tasks.start("the sweep", |stop| store.maintenance().run_gc(stop));
     tasks.start("the review of tombstones", |stop| store.maintenance().run_reviewer(stop));
@@ -303,9 +303,7 @@ fn start_maintenance(config: &Arc<Config>, store: &Store, tasks: &mut Tasks) {
     tasks.start("the idle compactor", |stop| store.maintenance().run_idle_compactor(stop));
     tasks.start("the scrub", |stop| store.maintenance().run_scrubber(stop));
     tasks.start("the disk monitor", |stop| store.maintenance().watch_disk(stop));
-    tasks.start("the revocation cleanup", |stop| {
-        tasks::forget_revocations(config.clone(), store.clone(), stop)
-    });
+    tasks.start("the wiper", |stop| store.maintenance().run_wiper(stop));
 }
 
 /// A member's ends of the channels that every node has.

@@ -34,6 +34,7 @@ use kvs_core::model::{Member, Timestamp};
 use kvs_core::proto::reconcile::SessionLimits;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
+use kvs_core::proto::system::revocations::kept_for;
 use kvs_runtime::clock::{Clock, EARLIEST};
 use kvs_runtime::config::{Config, Durability, listen_advice};
 use kvs_runtime::net;
@@ -429,6 +430,7 @@ pub fn store_settings(config: &Config, secret: Option<&Secret>, join: Option<&Jo
         name: config.node.name.clone(),
         tombstones_kept: config.storage.tombstones_kept,
         dead_bytes_max: config.storage.dead_bytes_max,
+        revocations_kept: kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max),
         feed_bytes_max: config.storage.feed_bytes_max as u64,
         superseded_bytes_max: config.storage.superseded_bytes_max as u64,
         free_bytes_min: config.storage.free_bytes_min,

@@ -64,7 +64,17 @@ impl StoredSystemSet<'_> {
     /// # Errors
     /// Fails on shutdown or a storage error.
     pub async fn revoke(self, id: TokenId) -> Result<Result<Timestamp, String>, WriteError> {
-        self.change(|set, now| set.revoke(id, now, MEMBER_REVOCATIONS_MAX)).await
+        let old_before = self.old_before();
+        self.change(|set, now| set.revoke(&id, now, MEMBER_REVOCATIONS_MAX, old_before)).await
+    }
+
+    /// Adds the revocations that a hub has sent to this site.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn learn_revoked(self, revoked: &[(TokenId, Timestamp)]) -> Result<(), WriteError> {
+        let old_before = self.old_before();
+        self.change(|set, _| set.learn_revoked(revoked, old_before)).await.map(warn_of_refused)
     }
 
     /// Merges the part of the system set that the member called `peer` has sent.
@@ -79,7 +89,25 @@ impl StoredSystemSet<'_> {
     ) -> Result<(), WriteError> {
         let shared = &self.store.shared;
         let latest = shared.clocks.rules.latest_revocation(shared.clock.now());
-        self.change(|set, _| set.learn(theirs, peer, latest, members)).await
+        let old_before = self.old_before();
+        let learnt = self.change(|set, _| set.learn(theirs, peer, old_before, latest, members));
+        learnt.await.map(warn_of_refused)
+    }
+
+    /// The date before which a revocation may make room for another.
+    fn old_before(self) -> Timestamp {
+        // By the clock itself, one that was ahead for a while would make revoked tokens valid again.
+        self.store.clocks().gc_horizon().minus(self.store.shared.settings.revocations_kept)
+    }
+}
+
+fn warn_of_refused(count: usize) {
+    if count > 0 {
+        tracing::warn!(
+            count,
+            "the list of revoked tokens is full, so this node still accepts some tokens that were \
+             revoked elsewhere; to invalidate them, rotate their signing key"
+        );
     }
 }
 
@@ -97,10 +125,10 @@ mod tests {
         let id = |kind, n| format!("{:0>128}", format!("{name}{kind}{n}")).try_into().unwrap();
         let mut set = SystemSet::default();
         for n in 0..LIST_ITEMS_MAX {
-            set.learn_revoked(&[(id("relayed", n), NOW)]);
+            set.learn_revoked(&[(id("relayed", n), NOW)], NOW);
         }
         for n in 0..own {
-            set.revoke(id("own", n), NOW, usize::MAX).unwrap();
+            set.revoke(&id("own", n), NOW, usize::MAX, NOW).unwrap();
         }
         set
     }
@@ -109,7 +137,7 @@ mod tests {
     fn the_fullest_set_can_be_read() {
         let mut set = flood("own", MEMBER_REVOCATIONS_MAX);
         for name in ["a", "b", "c"] {
-            set.learn(&flood(name, LIST_ITEMS_MAX), name, NOW, &BTreeSet::new());
+            set.learn(&flood(name, LIST_ITEMS_MAX), name, NOW, NOW, &BTreeSet::new());
         }
         assert_eq!(set.revoked().len(), 40_959);
         assert!(wire::decode::<SystemSet>(&wire::encode(&set)).unwrap() == set);

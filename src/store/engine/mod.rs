@@ -404,6 +404,15 @@ pub trait Engine: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Rewrites all files, so that none has the bytes of an entry that was removed before this call.
+    /// Does not block writes.
+    ///
+    /// # Errors
+    /// Fails if any such file may be left, as after a cancellation or without room to work in.
+    fn wipe(&self, _is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        Ok(())
+    }
+
     /// Engine statistics, if available.
     fn stats(&self) -> Option<EngineStats> {
         None

@@ -41,6 +41,9 @@ pub(crate) const UNCHECKED_SINCE: &str = "unchecked_since";
 pub(crate) const MACHINE_AHEAD: &str = "machine_ahead";
 /// On a site, `true` if its machine's clock agreed with its last hub's.
 pub(crate) const MACHINE_WAS_RIGHT: &str = "machine_was_right";
+/// On a site, the number of times that keys have left it since its files were last wiped. Releases
+/// before 0.6.0 have neither counted nor wiped.
+pub(crate) const UNWIPED: &str = "unwiped";
 /// The seed of the quorum's generation in which this member has met a copy of a voter, and the
 /// voter's name. Releases before 0.5.0 ignore it.
 pub(crate) const COPIED_VOTER: &str = "copied_voter";
@@ -127,6 +130,7 @@ pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     check.meta::<Timestamp>(UNCHECKED_SINCE);
     check.meta::<Duration>(MACHINE_AHEAD);
     check.meta::<bool>(MACHINE_WAS_RIGHT);
+    check.meta::<u64>(UNWIPED);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
         check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);
     }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use super::check::Verifier;
 use super::{codec, log, meta, scan_while};
-use crate::engine::{Family, StorageError};
+use crate::engine::{Engine, Family, StorageError};
 use crate::types::TxnDone;
 use kvs_core::model::{Content, Receipt};
 
@@ -18,6 +18,31 @@ const RESPONSE_BYTES_MAX: usize = 256 << 20;
 
 pub(crate) fn request_key(uuid: Uuid, key: &[u8]) -> Vec<u8> {
     [&[log::ATTACHMENT], uuid.as_bytes().as_slice(), key].concat()
+}
+
+/// The inverse of [`request_key`], without the uuid.
+pub(crate) fn key_of(name: &[u8]) -> &[u8] {
+    name.get(1 + size_of::<Uuid>()..).unwrap_or_default()
+}
+
+/// Lists the names of up to `limit` committed responses, starting at `from`.
+pub(crate) fn names(
+    engine: &dyn Engine,
+    from: &[u8],
+    limit: usize,
+) -> Result<Vec<Vec<u8>>, StorageError> {
+    let mut names = Vec::new();
+    scan_while(
+        engine,
+        Family::Requests,
+        from.max([log::ATTACHMENT].as_slice()),
+        None,
+        |name, _| {
+            names.push(name.to_vec());
+            Ok(names.len() < limit)
+        },
+    )?;
+    Ok(names)
 }
 
 /// A response, stored after the fingerprint of its request.

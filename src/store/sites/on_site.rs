@@ -12,7 +12,7 @@ use std::ops::ControlFlow;
 use crate::batch::WriteBatch;
 use crate::engine::StorageError;
 use crate::format::records::visit_headers;
-use crate::format::{Cause, Stored};
+use crate::format::{Cause, Stored, meta};
 use crate::shared::Shared;
 use crate::types::Causal;
 use kvs_core::model::{Content, Key, Share, SiteScope};
@@ -149,8 +149,20 @@ pub(crate) fn drop_record(
         batch.report_lost(key, current, None, causal);
     }
     batch.remove_observed(key, current);
+    if !key.is_internal() && batch.shared.sites.scope().is_some_and(|scope| !scope.reads(key)) {
+        request_wipe(batch);
+    }
     // If the site claimed it, a hub that is behind would take the key for deleted.
     if batch.has_seen(current.header.dot) {
         batch.pending.forgotten.insert(current.header.dot);
     }
+}
+
+/// Has the site's files wiped of all that is removed by the end of this commit, even after a crash.
+pub(crate) fn request_wipe(batch: &mut WriteBatch<'_>) {
+    match batch.overlay.meta::<u64>(meta::UNWIPED) {
+        Ok(count) => batch.overlay.put_meta(meta::UNWIPED, &(count.unwrap_or_default() + 1)),
+        Err(error) => batch.overlay.fail(error),
+    }
+    batch.shared.sites.wipe_due.notify_one();
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use quick_cache::sync::Cache;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::engine::{Engine, StorageError};
 use crate::format::meta;
@@ -21,6 +21,8 @@ pub(crate) struct SitesState {
     /// `None` on a member.
     pub scope: Option<Mutex<Arc<SiteScope>>>,
     pub served: watch::Sender<Arc<SiteScope>>,
+    /// Wakes a site's wiper.
+    pub wipe_due: Notify,
     /// On a member, the quota of each site that it has heard of.
     pub quotas: Mutex<BTreeMap<SiteNumber, u64>>,
     /// Created when it is first needed, since most members have no sites.
@@ -34,6 +36,7 @@ impl SitesState {
         Ok(Self {
             scope,
             served: watch::Sender::new(grant.served.into()),
+            wipe_due: Notify::new(),
             quotas: Mutex::default(),
             public_sums: OnceLock::new(),
         })

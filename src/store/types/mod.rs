@@ -300,7 +300,7 @@ pub enum OperationResult {
 }
 
 impl OperationResult {
-    pub(super) fn entry_mut(&mut self) -> Option<&mut Entry> {
+    pub(crate) fn entry_mut(&mut self) -> Option<&mut Entry> {
         match self {
             Self::Got(Some(entry)) | Self::Patched(entry) => Some(entry),
             Self::Got(None) | Self::Put(..) | Self::Deleted(_) => None,

@@ -22,6 +22,8 @@ pub struct Settings {
     pub tombstones_kept: Duration,
     /// The oldest dead records are dropped early once their total size exceeds this.
     pub dead_bytes_max: u64,
+    /// How long a revocation is kept even if its list is full.
+    pub revocations_kept: Duration,
     /// The node's name. Changing it gives the node a new id.
     pub name: String,
     /// The capacity of the feed's in-memory ring. A peer that falls further behind needs a session.
@@ -76,6 +78,7 @@ impl Default for Settings {
             clock_min: Timestamp::ZERO,
             tombstones_kept: Duration::from_secs(86_400),
             dead_bytes_max: 1 << 30,
+            revocations_kept: Duration::from_secs(30 * 86_400 + 2 * 60),
             name: String::new(),
             feed_entries_max: 4096,
             feed_bytes_max: 64 << 20,

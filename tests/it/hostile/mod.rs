@@ -12,3 +12,4 @@ mod modes;
 mod outputs;
 mod site;
 mod users;
+mod wiped;

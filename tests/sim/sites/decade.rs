@@ -12,7 +12,7 @@ use kvs_core::model::{ContentType, Key, SiteNumber};
 use kvs_store::{Change, Lifetime, Write};
 
 use super::fleet::Fleet;
-use super::scripts::MEMBERS;
+use super::scripts::{MEMBERS, SITE, Script};
 use super::{SECOND, faults};
 use crate::plan::{DAY, Plan};
 use crate::world::in_virtual_time;
@@ -145,5 +145,26 @@ fn ten_years_lose_nothing_revive_nothing_and_leave_little_behind() {
         firm.consume().await;
         assert_eq!(firm.consumed.len(), firm.ordered, "orders are missing");
         assert!(bytes[9] <= 2 * bytes[0], "{bytes:?}");
+    });
+}
+
+/// The site may accept tokens that last far longer than those of the members.
+#[test]
+fn a_site_that_was_away_for_a_year_learns_of_a_revocation() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.fleet.kill(SITE);
+        let office = script.fleet.store(OFFICE).expect("it is up").system_set();
+        let id = "till".to_owned().try_into().expect("an id");
+        office.revoke(id).await.expect("the disk is good").expect("there is room");
+        for _ in 0..3 {
+            script.fleet.pass(30 * SECOND).await;
+            tokio::time::advance(122 * DAY).await;
+        }
+        script.fleet.pass(30 * SECOND).await;
+        script.fleet.start(SITE);
+        script.visit(1).await;
+        let site = script.fleet.store(SITE).expect("it is up");
+        assert!(site.system_set().current().is_revoked("till"));
     });
 }

@@ -658,7 +658,7 @@ pub struct Revocation {
     pub jti: String,
     #[schemars(with = "DateTimeSchema")]
     pub revoked_at: String,
-    /// The entry is kept for `auth.token_lifetime_max` plus twice `sync.clock_drift_max`.
+    /// After this time, the entry may make room for another if the list is full.
     #[schemars(with = "DateTimeSchema")]
     pub kept_until: String,
 }

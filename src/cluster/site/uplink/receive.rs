@@ -44,7 +44,7 @@ pub(super) async fn receive_messages(
                 connection.update_work(|work| work.pacer.set_hub_cut_off(is_cut_off));
             }
             HubMessage::Revoked(revoked, tag) => {
-                site.store().system_set().change(|set, _| set.learn_revoked(&revoked)).await?;
+                site.store().system_set().learn_revoked(&revoked).await?;
                 site.state().revocations = tag;
             }
             HubMessage::Hubs(hubs) => {

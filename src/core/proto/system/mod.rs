@@ -1,6 +1,6 @@
 //! The system set, which contains cluster-wide metadata.
 //!
-//! Copies only grow until their entries expire, so they can be merged in any order. The set is
+//! Copies only grow until they are full, so they can be merged in any order. The set is
 //! stored separately from the records and never appears in fingerprints, counts or scans.
 
 pub mod gossip_keys;
@@ -35,8 +35,8 @@ type FirstHand = BTreeMap<Option<String>, Revocations>;
 
 /// Metadata that is replicated to every node.
 ///
-/// A revocation is never evicted, because its token would become valid again. Instead, each member
-/// has its own room for the revocations that it made, which no other member can fill.
+/// A revocation is evicted only when it is old; see [`revocations`]. Besides, each member has its
+/// own room for the revocations that it made, which no other member can fill.
 ///
 /// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,71 +73,89 @@ impl SystemSet {
         all
     }
 
-    /// Revokes a token on this node. See [`Revocations::add`].
+    /// Revokes a token on this node, and returns the entry's time.
     ///
     /// # Errors
-    /// Fails if this node has already revoked `most` other tokens.
+    /// Fails if this node has revoked `most` other tokens since `old_before`.
     pub fn revoke(
         &mut self,
-        id: TokenId,
+        id: &TokenId,
         now: Timestamp,
         most: usize,
+        old_before: Timestamp,
     ) -> Result<Timestamp, String> {
-        self.first_hand.entry(None).or_default().add(id, now, most)
+        self.first_hand.entry(None).or_default().add(id, now, most, old_before)
     }
 
-    /// Adds the revocations that a hub has sent to this site, as far as there is room.
-    pub fn learn_revoked(&mut self, revoked: &[(TokenId, Timestamp)]) {
-        for (id, at) in revoked {
-            self.revocations.insert(id, *at, RELAYED_MAX);
-        }
+    /// Adds the revocations that a hub has sent to this site. Returns how many did not fit.
+    pub fn learn_revoked(
+        &mut self,
+        revoked: &[(TokenId, Timestamp)],
+        old_before: Timestamp,
+    ) -> usize {
+        self.revocations.insert(revoked.iter().map(|(id, at)| (id, *at)), RELAYED_MAX, old_before)
     }
 
-    /// Drops the revocations that are older than `kept`.
-    pub fn forget_revocations(&mut self, now: Timestamp, kept: Duration) {
-        self.lists_mut().for_each(|list| list.forget(now, kept));
-        self.first_hand.retain(|_, list| !list.is_empty());
-    }
-
-    /// Merges what the member called `peer` has sent, as far as there is room. Dates are capped at
-    /// `latest`.
+    /// Merges what the member called `peer` has sent. Dates are capped at `latest`. Returns how many
+    /// revocations did not fit.
     pub fn learn(
         &mut self,
         theirs: &Self,
         peer: &str,
+        old_before: Timestamp,
         latest: Timestamp,
         members: &BTreeSet<NodeId>,
-    ) {
+    ) -> usize {
         self.gossip_keys.unite(&theirs.gossip_keys, latest, members);
         if let Some(made) = theirs.first_hand.get(&None) {
-            self.learn_first_hand(made, peer, latest);
+            self.learn_first_hand(made, peer, old_before, latest);
         }
         // If room runs out, it should be the longest list that does not fit.
         let mut lists: Vec<_> = theirs.lists().collect();
         lists.sort_by_key(|list| list.len());
-        for (id, at) in lists.into_iter().flat_map(Revocations::iter) {
-            let at = at.min(latest);
-            if self.first_hand.values().all(|list| list.time_of(id.as_str()) < Some(at)) {
-                self.revocations.insert(id, at, RELAYED_MAX);
-            }
-        }
+        let all = lists.into_iter().flat_map(Revocations::iter);
+        let relayed = all.map(|(id, at)| (id, at.min(latest))).filter(|(id, at)| {
+            self.first_hand.values().all(|list| list.time_of(id.as_str()) < Some(*at))
+        });
+        let refused = self.revocations.insert(relayed, RELAYED_MAX, old_before);
         // These dates arrived while the clock was implausible.
         self.lists_mut().for_each(|list| list.redate(latest.plus(FAR_AHEAD), latest));
+        refused
     }
 
-    fn learn_first_hand(&mut self, made: &Revocations, peer: &str, latest: Timestamp) {
+    /// What does not fit here can still be kept among the relayed revocations.
+    fn learn_first_hand(
+        &mut self,
+        made: &Revocations,
+        peer: &str,
+        old_before: Timestamp,
+        latest: Timestamp,
+    ) {
         let peer = Some(peer.to_owned());
         let mut list = self.first_hand.remove(&peer).unwrap_or_default();
-        // A list's name counts as one item of a message.
-        let others = self.first_hand.iter().filter(|(name, _)| name.is_some());
-        let used: usize = others.map(|(_, list)| list.len() + 1).sum();
-        let most = PEER_REVOCATIONS_MAX.saturating_sub(used).min(MEMBER_REVOCATIONS_MAX);
-        for (id, at) in made.iter() {
-            list.insert(id, at.min(latest), most);
-        }
+        let made = || made.iter().map(|(id, at)| (id, at.min(latest)));
+        let new =
+            made().filter(|(id, at)| *at >= old_before && list.time_of(id.as_str()).is_none());
+        let wanted = (list.len() + new.count()).min(MEMBER_REVOCATIONS_MAX);
+        // The old entries of other peers, which may have left long ago, must not hold the room forever.
+        let mut lacking = (self.used_by_peers() + wanted).saturating_sub(PEER_REVOCATIONS_MAX);
+        self.first_hand.retain(|name, other| {
+            if name.is_some() {
+                lacking -= other.evict(lacking, old_before);
+            }
+            !other.is_empty()
+        });
+        let room = PEER_REVOCATIONS_MAX.saturating_sub(self.used_by_peers());
+        list.insert(made(), room.min(MEMBER_REVOCATIONS_MAX), old_before);
         if !list.is_empty() {
             self.first_hand.insert(peer, list);
         }
+    }
+
+    fn used_by_peers(&self) -> usize {
+        let peers = self.first_hand.iter().filter(|(name, _)| name.is_some());
+        // A list's name counts as one item of a message.
+        peers.map(|(_, list)| list.len() + 1).sum()
     }
 
     /// Returns the entries that have changed since `earlier`, a previous state of this copy.
@@ -164,6 +182,7 @@ mod tests {
     use crate::proto::wire;
 
     const NOW: Timestamp = Timestamp::saturating(1_800_000_000_000_000);
+    const NONE_OLD: Timestamp = Timestamp::ZERO;
 
     fn id(text: &str) -> TokenId {
         text.to_owned().try_into().unwrap()
@@ -172,7 +191,7 @@ mod tests {
     /// Sends all of `from` over the wire.
     fn tell(from: &SystemSet, name: &str, to: &mut SystemSet, latest: Timestamp) {
         let sent = wire::decode(&wire::encode(&from.since(&SystemSet::default()))).unwrap();
-        to.learn(&sent, name, latest, &BTreeSet::new());
+        to.learn(&sent, name, NONE_OLD, latest, &BTreeSet::new());
     }
 
     /// The largest lists that fit in a message, with the longest ids.
@@ -180,8 +199,8 @@ mod tests {
         let mut set = SystemSet::default();
         for n in 0..LIST_ITEMS_MAX {
             let id = |kind: &str| id(&format!("{:0>128}", format!("{round}{kind}{n}")));
-            set.revocations.insert(&id("relayed"), at, usize::MAX);
-            set.revoke(id("own"), at, usize::MAX).unwrap();
+            set.revocations.insert([(&id("relayed"), at)], usize::MAX, NONE_OLD);
+            set.revoke(&id("own"), at, usize::MAX, NONE_OLD).unwrap();
         }
         set
     }
@@ -190,11 +209,11 @@ mod tests {
     fn a_flood_neither_displaces_nor_blocks_a_revocation() {
         for at in [Timestamp::MAX, NOW, NOW.minus(Duration::from_secs(3600))] {
             let [mut n1, mut n2, mut new] = <[SystemSet; 3]>::default();
-            n1.revoke(id("before"), NOW, 2).unwrap();
+            n1.revoke(&id("before"), NOW, 2, NONE_OLD).unwrap();
             tell(&n1, "n1", &mut n2, NOW);
             tell(&flood("a", at), "rogue", &mut n1, NOW);
             tell(&n1, "n1", &mut n2, NOW);
-            n1.revoke(id("after"), NOW, 2).unwrap();
+            n1.revoke(&id("after"), NOW, 2, NONE_OLD).unwrap();
             tell(&flood("b", at), "rogue", &mut n2, NOW);
             tell(&n1, "n1", &mut n2, NOW);
             tell(&n2, "n2", &mut new, NOW);
@@ -209,9 +228,28 @@ mod tests {
     }
 
     #[test]
+    fn old_floods_make_room_for_new_revocations() {
+        let long_ago = NOW.minus(Duration::from_secs(3600));
+        let mut set = SystemSet::default();
+        for name in ["a", "b", "c"] {
+            tell(&flood(name, long_ago), name, &mut set, NOW);
+        }
+        let [mut n1, mut n2] = <[SystemSet; 2]>::default();
+        n1.revoke(&id("relayed"), NOW, 1, NONE_OLD).unwrap();
+        tell(&n1, "n1", &mut n2, NOW);
+        n2.revoke(&id("made"), NOW, 1, NONE_OLD).unwrap();
+        let members = BTreeSet::new();
+        assert_eq!(set.learn(&n2, "n2", long_ago, NOW, &members), 2, "nothing is old yet");
+        assert_eq!(set.learn(&n2, "n2", NOW, NOW, &members), 0);
+        // No further flood can displace them.
+        set.learn(&flood("d", NOW), "a", NOW, NOW, &members);
+        assert!(set.is_revoked("relayed") && set.first_hand.contains_key(&Some("n2".to_owned())));
+    }
+
+    #[test]
     fn a_date_that_could_not_be_capped_is_capped_later() {
         let [mut rogue, mut set] = <[SystemSet; 2]>::default();
-        rogue.revoke(id("a"), Timestamp::MAX, 1).unwrap();
+        rogue.revoke(&id("a"), Timestamp::MAX, 1, NONE_OLD).unwrap();
         tell(&rogue, "rogue", &mut set, Timestamp::MAX);
         tell(&SystemSet::default(), "n1", &mut set, NOW);
         assert_eq!(set.revoked(), BTreeMap::from([(&id("a"), NOW)]));
@@ -220,7 +258,7 @@ mod tests {
     #[test]
     fn a_truncated_set_is_refused() {
         let mut set = SystemSet::default();
-        set.revoke(id("a"), NOW, 1).unwrap();
+        set.revoke(&id("a"), NOW, 1, NONE_OLD).unwrap();
         let bytes = wire::encode(&set);
         for length in 0..bytes.len() {
             assert!(wire::decode::<SystemSet>(&bytes[..length]).is_err(), "{length} bytes");

@@ -1,7 +1,8 @@
 //! Revoked tokens and their revocation times.
 //!
-//! An entry must outlive its token, or the token would become valid again. When the list is full,
-//! new revocations are therefore rejected instead of evicting old ones.
+//! An entry must outlive its token, or the token would become valid again. No node knows how long
+//! that is, because a site may accept longer-lived tokens than its members do. So an entry stays until
+//! its list is full, and even then makes room only if it is *old*: dated before `old_before`.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -70,31 +71,66 @@ impl Revocations {
         self.0.is_empty()
     }
 
-    /// Revokes a token and returns the entry's time. Revoking it again extends the entry's
-    /// lifetime.
+    /// Revokes a token and returns the entry's time. Revoking it again renews the entry.
     ///
     /// # Errors
-    /// Fails if `most` other tokens are already revoked.
-    pub fn add(&mut self, id: TokenId, now: Timestamp, most: usize) -> Result<Timestamp, String> {
-        if self.0.len() >= most && !self.0.contains_key(&id) {
-            return Err(format!(
+    /// Fails if `most` other tokens are already revoked, and none of those entries is old.
+    pub(super) fn add(
+        &mut self,
+        id: &TokenId,
+        now: Timestamp,
+        most: usize,
+        old_before: Timestamp,
+    ) -> Result<Timestamp, String> {
+        self.insert([(id, now)], most, old_before);
+        self.time_of(id.as_str()).ok_or_else(|| {
+            format!(
                 "the limit of {most} revoked tokens has been reached on this node; to invalidate \
                  many tokens at once, delete their public key from auth.keys_dir on every node"
-            ));
-        }
-        let at = self.0.entry(id).or_default();
-        *at = now.max(*at);
-        Ok(*at)
+            )
+        })
     }
 
-    /// Keeps the later time if `id` is known, and otherwise adds it unless the list has `most`
-    /// entries.
-    pub(super) fn insert(&mut self, id: &TokenId, at: Timestamp, most: usize) {
-        if let Some(known) = self.0.get_mut(id) {
-            *known = at.max(*known);
-        } else if self.0.len() < most {
-            self.0.insert(id.clone(), at);
+    /// Adds `entries`, keeping the later time of a known id. If that makes more than `most`, the old
+    /// entries go first, and then the last of the new ones. Returns how many of those did not fit.
+    pub(super) fn insert<'a>(
+        &mut self,
+        entries: impl IntoIterator<Item = (&'a TokenId, Timestamp)>,
+        most: usize,
+        old_before: Timestamp,
+    ) -> usize {
+        let mut added = Vec::new();
+        for (id, at) in entries {
+            if let Some(known) = self.0.get_mut(id) {
+                *known = at.max(*known);
+            } else {
+                self.0.insert(id.clone(), at);
+                added.push(id);
+            }
         }
+        self.evict(self.len().saturating_sub(most), old_before);
+        let kept = self.len();
+        while self.len() > most
+            && let Some(id) = added.pop()
+        {
+            self.0.remove(id);
+        }
+        kept - self.len()
+    }
+
+    /// Removes up to `count` old entries, oldest first. Returns how many it has removed.
+    pub(super) fn evict(&mut self, count: usize, old_before: Timestamp) -> usize {
+        if count == 0 {
+            return 0;
+        }
+        let old = self.iter().filter(|(_, at)| *at < old_before);
+        let mut old: Vec<_> = old.map(|(id, at)| (at, id.clone())).collect();
+        old.sort_unstable();
+        old.truncate(count);
+        for (_, id) in &old {
+            self.0.remove(id);
+        }
+        old.len()
     }
 
     /// Moves every date after `limit` back to `to`.
@@ -107,14 +143,10 @@ impl Revocations {
         let news = self.iter().filter(|(id, at)| earlier.time_of(id.as_str()) < Some(*at));
         Self(news.map(|(id, at)| (id.clone(), at)).collect())
     }
-
-    pub(super) fn forget(&mut self, now: Timestamp, kept: Duration) {
-        self.0.retain(|_, at| now.since(*at) <= kept);
-    }
 }
 
-/// Returns how long a revocation must be kept for its token to have expired. This allows for `drift`
-/// twice, because the issuer's clock may have been fast and the revoker's slow.
+/// Returns the age at which a revocation is old, because this node no longer accepts its token anyway.
+/// This allows for `drift` twice, because the issuer's clock may have been fast and the revoker's slow.
 pub fn kept_for(lifetime_max: Duration, drift: Duration) -> Duration {
     lifetime_max.saturating_add(drift.saturating_mul(2))
 }
@@ -134,7 +166,7 @@ mod tests {
     fn set(entries: &[(&str, u64)]) -> Revocations {
         let mut set = Revocations::default();
         for (name, seconds) in entries {
-            set.add(id(name), at(*seconds), 100).unwrap();
+            set.add(&id(name), at(*seconds), 100, Timestamp::ZERO).unwrap();
         }
         set
     }
@@ -154,18 +186,26 @@ mod tests {
         // The token was issued on a fast clock and revoked on a slow one.
         let mut revoked = set(&[("a", 1000)]);
         let expires = 1000 + 10 + 10 + 100;
-        revoked.forget(at(expires), kept_for(life, drift));
-        assert!(!revoked.is_empty());
-        revoked.forget(at(expires + 1), kept_for(life, drift));
-        assert!(revoked.is_empty());
+        let evicted = [expires, expires + 1]
+            .map(|now| revoked.evict(1, at(now).minus(kept_for(life, drift))));
+        assert_eq!(evicted, [0, 1]);
     }
 
     #[test]
-    fn a_full_list_rejects_new_revocations_and_evicts_none() {
-        let mut full = set(&[("a", 1), ("b", 2)]);
-        assert!(full.add(id("c"), at(3), 2).unwrap_err().starts_with("the limit of 2 revoked"));
-        assert_eq!(full.add(id("a"), at(3), 2), Ok(at(3)));
-        assert_eq!(full, set(&[("a", 3), ("b", 2)]));
+    fn a_full_list_evicts_only_old_entries_and_only_as_many_as_it_must() {
+        let mut full = set(&[("a", 2), ("b", 1)]);
+        let refused = full.add(&id("c"), at(9), 2, at(1)).unwrap_err();
+        assert!(refused.starts_with("the limit of 2 revoked"));
+        assert_eq!(full.add(&id("a"), at(3), 2, at(1)), Ok(at(3)));
+        assert_eq!(full, set(&[("a", 3), ("b", 1)]));
+
+        assert_eq!(full.add(&id("c"), at(9), 2, at(5)), Ok(at(9)));
+        assert_eq!(full, set(&[("a", 3), ("c", 9)]));
+        // A peer that still has the evicted entry does not bring it back.
+        assert_eq!(full.insert([(&id("b"), at(1))], 2, at(5)), 0);
+        assert_eq!(full, set(&[("a", 3), ("c", 9)]));
+        assert_eq!(full.insert([(&id("e"), at(8)), (&id("d"), at(9))], 2, at(5)), 1);
+        assert_eq!(full, set(&[("c", 9), ("e", 8)]));
     }
 
     #[test]

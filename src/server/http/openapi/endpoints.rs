@@ -779,7 +779,7 @@ static BACK_UP: ApiEndpoint = ApiEndpoint {
 };
 
 static REVOCATIONS: ApiEndpoint = ApiEndpoint {
-    summary: "Lists revoked tokens. An entry is removed once its token is certain to have expired.",
+    summary: "Lists revoked tokens. An entry stays until a full list needs its room.",
     replies: &[Success::json::<RevocationsBody>("The revoked tokens.")],
     example: r#"{"revocations":[]}"#,
     ..endpoint("revocations", Right::Admin)

@@ -192,7 +192,7 @@ impl Admin {
         self.ops.check_not_site("; revoke the token on a member, which tells all sites")?;
         let id = TokenId::try_from(jti).map_err(Error::bad)?;
         if let Some(skew) = self.ops.store().clock_error() {
-            // With a slow clock, the entry could be dropped before the token expires.
+            // With a slow clock, the entry could be evicted before the token expires.
             return Err(Error::new(Code::Syncing, skew));
         }
         let store = self.ops.store().clone();

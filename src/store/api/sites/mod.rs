@@ -6,6 +6,7 @@ pub(crate) mod reports;
 mod site;
 mod sums;
 mod time;
+mod wipe;
 
 use std::ops::ControlFlow;
 

@@ -7,14 +7,21 @@ use crate::api::write::prefetch::Prefetch;
 use crate::engine::{Family, StorageError};
 use crate::format::{Grant, meta};
 use crate::sites::on_hub::LEEWAY;
-use crate::sites::on_site::{HubMergeResult, announce_scope_change, drop_record, merge_from_hub};
+use crate::sites::on_site::{
+    HubMergeResult, announce_scope_change, drop_record, merge_from_hub, request_wipe,
+};
 use crate::types::{Causal, WriteError};
+use kvs_core::model::site::covers;
 use kvs_core::model::{Dot, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, Terms};
 
 /// Reports copy values, so a job leaves the rest to the next one once its batch is this large.
 const BATCH_BYTES_MAX: usize = 8 << 20;
+
+fn covers_prefix(scope: &SiteScope, prefix: &str) -> bool {
+    scope.prefixes().any(|own| covers(own, prefix))
+}
 
 impl SiteSide<'_> {
     /// The scope of this site, which is empty until a hub has given one. `None` on a member.
@@ -85,6 +92,12 @@ impl SiteSide<'_> {
             }
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
+            if old == Grant::default() {
+                batch.overlay.put_meta(meta::UNWIPED, &0_u64);
+            } else if old.terms.scope.prefixes().any(|it| !covers_prefix(&new.terms.scope, it)) {
+                // Even if no record is left to drop, the files may have values that were deleted.
+                request_wipe(batch);
+            }
             if new != old {
                 announce_scope_change(batch, &old.terms.scope, &new.terms.scope, &seen)?;
                 batch.overlay.put_meta(meta::GRANT, &new);

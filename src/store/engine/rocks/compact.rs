@@ -3,6 +3,8 @@
 //! RocksDB only compacts in response to writes, and assumes that there is room for the output.
 //! Neither holds once the node has stopped accepting writes for lack of space.
 
+use std::sync::atomic::Ordering;
+
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
@@ -96,7 +98,7 @@ impl Rocks {
         self.flush_all()
     }
 
-    fn compact_family(
+    pub(super) fn compact_family(
         &self,
         family: Family,
         last_level: BottommostLevelCompaction,
@@ -133,9 +135,14 @@ impl Rocks {
         dir::free_bytes(&self.dir()).unwrap_or(u64::MAX)
     }
 
-    /// The share of blob files that a compaction has room to rewrite, whichever they are.
+    /// The share of a family's blob files that a compaction should rewrite. It has room for that many,
+    /// whichever they are.
     #[expect(clippy::cast_precision_loss, reason = "an estimate is enough")]
-    fn affordable_blob_cutoff(&self) -> f64 {
+    fn blob_cutoff(&self, database: &Database, family: Family) -> f64 {
+        let is_wiping = self.is_wiping.load(Ordering::Relaxed);
+        if !is_wiping && BLOB_FAMILIES.iter().all(|it| self.excess_waste(database, *it).is_none()) {
+            return 0.0;
+        }
         let mut sizes: Vec<_> =
             dir::file_sizes(&self.dir(), ".blob").into_iter().flatten().collect();
         sizes.sort_unstable();
@@ -144,25 +151,29 @@ impl Rocks {
             .iter()
             .rev()
             .scan(room, |room, bytes| room.checked_sub(*bytes).map(|left| *room = left));
+        let (most, files) = if is_wiping {
+            (1.0, database.property(family, BLOB_FILES))
+        } else {
+            (BLOB_CUTOFF_MAX, sizes.len() as u64)
+        };
         // RocksDB rounds down when it converts the share back to a number of files.
-        BLOB_CUTOFF_MAX.min((fitting.count() as f64 + 0.9) / sizes.len().max(1) as f64)
+        f64::min(most, (fitting.count() as f64 + 0.9) / files.max(1) as f64)
     }
 
     /// Keeps compactions from moving values needlessly, or more of them than the disk has room for.
     pub(super) fn update_blob_cutoff(&self) -> Result<(), StorageError> {
         let database = self.database()?;
-        let waste = BLOB_FAMILIES.iter().find_map(|family| self.excess_waste(&database, *family));
-        let cutoff = waste.map_or(0.0, |_| self.affordable_blob_cutoff());
-        let mut current = self.blob_cutoff.lock();
-        if let Database::Writable(db) = &*database
-            && current.total_cmp(&cutoff).is_ne()
-        {
-            let text = cutoff.to_string();
-            let options = [("blob_garbage_collection_age_cutoff", text.as_str())];
-            for family in BLOB_FAMILIES {
+        let mut cutoffs = self.blob_cutoffs.lock();
+        for (family, current) in BLOB_FAMILIES.into_iter().zip(&mut *cutoffs) {
+            let cutoff = self.blob_cutoff(&database, family);
+            if let Database::Writable(db) = &*database
+                && current.total_cmp(&cutoff).is_ne()
+            {
+                let text = cutoff.to_string();
+                let options = [("blob_garbage_collection_age_cutoff", text.as_str())];
                 db.set_options_cf(database.family(family), &options)?;
+                *current = cutoff;
             }
-            *current = cutoff;
         }
         Ok(())
     }

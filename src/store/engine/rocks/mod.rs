@@ -13,11 +13,13 @@ mod replace;
 mod salvage;
 mod tail;
 mod watermark;
+mod wipe;
 
 use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -78,8 +80,10 @@ pub struct Rocks {
     /// Locked during a commit.
     tail: Mutex<Tail>,
     damage: Mutex<Option<StorageError>>,
-    /// The share of blob files that a compaction may currently rewrite.
-    blob_cutoff: Mutex<f64>,
+    /// The share of each family's blob files that a compaction may currently rewrite.
+    blob_cutoffs: Mutex<[f64; open::BLOB_FAMILIES.len()]>,
+    /// Whether blob files are rewritten even if that gains no space.
+    is_wiping: AtomicBool,
     clock: Clock,
     /// Of the lookups that were allowed to wait for the disk.
     latency: Latency,
@@ -670,6 +674,10 @@ impl Engine for Rocks {
 
     fn defragment(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
         self.rewrite_blobs(is_cancelled)
+    }
+
+    fn wipe(&self, is_cancelled: &dyn Fn() -> bool) -> Result<(), StorageError> {
+        self.rewrite_all(is_cancelled)
     }
 
     fn stats(&self) -> Option<EngineStats> {

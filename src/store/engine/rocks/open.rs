@@ -125,7 +125,8 @@ impl Rocks {
             directory,
             tail: Mutex::default(),
             damage: Mutex::default(),
-            blob_cutoff: Mutex::default(),
+            blob_cutoffs: Mutex::default(),
+            is_wiping: false.into(),
             clock: Clock::system(),
             latency: Latency::default(),
         })
@@ -278,7 +279,7 @@ impl Rocks {
     }
 
     pub(super) fn families(&self, compacts: bool) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-        *self.blob_cutoff.lock() = 0.0;
+        self.blob_cutoffs.lock().fill(0.0);
         Family::ALL.into_iter().map(move |family| {
             let mut options = family_options(family, &self.cache);
             options.set_write_buffer_size(self.settings.buffer_bytes / BUSY_FAMILIES);

@@ -337,3 +337,21 @@ fn defragmenting_merges_the_small_files_of_many_flushes() {
         (0..100).all(|key| rocks.get(Family::Values, &[key]).unwrap().unwrap() == vec![key; 1000])
     );
 }
+
+#[test]
+fn a_wipe_fails_while_a_reader_can_still_see_the_removed_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let rocks = Rocks::open(dir.path(), 1 << 20, false).unwrap();
+    put(&rocks, b"a");
+    let mut removal = Changes::default();
+    removal.writes.push((Family::Records, b"a".into(), None));
+    let mut read = |_: &[u8], _: &[u8], _: &crate::engine::ValueLookup<'_>| {
+        rocks.commit(&removal).unwrap();
+        rocks.wipe(&|| false).unwrap_err();
+        ScanStep::Stop
+    };
+    rocks.scan_with_values(&[], None, &mut read).unwrap();
+    put(&rocks, b"b");
+    rocks.wipe(&|| true).unwrap_err();
+    rocks.wipe(&|| false).unwrap();
+}
