@@ -318,7 +318,8 @@ kill_step() {
 start_site() {
     (
         unset "${!KVS_@}"
-        exec "$bin" serve --join "$work/shop.join" --data-dir "$work/shop" --set http.listen=127.0.0.1:0
+        exec "$bin" serve --join "$work/shop.join" --data-dir "$work/shop" --anonymous-scopes admin \
+            --set http.listen=127.0.0.1:0
     ) </dev/null >"$work/site.ready" 2>"$work/site.log" &
     site_pid=$!
     wait_for grep -qs '^ready ' "$work/site.ready" || fail "the site did not start"
@@ -348,8 +349,8 @@ site_step() {
     at 3 del demo/shop/sale &>/dev/null || true
     begin=$(now_ms)
     show "kvs ${add[*]} > shop.join"
-    (umask 077 && at 3 "${add[@]}" >"$work/shop.join" 2>"$work/added") || fail "$(<"$work/added")"
-    show "kvs serve --join shop.join --data-dir shop"
+    at 3 "${add[@]}" >"$work/shop.join" 2>"$work/added" || fail "$(<"$work/added")"
+    show "kvs serve --join shop.join --data-dir shop --anonymous-scopes admin"
     start_site
     wait_for has_value site demo/config/price 10 || fail "the site did not get its data"
     say "After $(since "$begin") s the site has its share: $(cluster_field site keys) of the cluster's $(cluster_field 3 keys) keys."

@@ -20,7 +20,8 @@
 #   heal      end the cut, as `up` does too
 #
 # Node I serves HTTP on port http-base + I - 1. Each node also uses two UDP ports, starting at
-# http-base + 1000. All ports are bound to loopback addresses.
+# http-base + 1000. All ports are bound to loopback addresses. Every user of this machine is an
+# administrator of the cluster, as with `kvs serve --anonymous-scopes admin`.
 # DIR defaults to $XDG_STATE_HOME/kvs-local (~/.local/state/kvs-local). --bin defaults to the
 # binary that this cluster last used, then the release build, the debug build and the kvs on PATH.
 # The nodes ignore your KVS_* variables.
@@ -238,7 +239,8 @@ spawn_node() {
     home=$(node_dir "$1")
     rm -f "$home/ready"
     # setsid shields the node from Ctrl-C in this terminal. It must not inherit our lock, fd 9.
-    setsid "$bin" serve --config "$home/kvs.toml" </dev/null >"$home/ready" 2>>"$home/log" 9>&- &
+    KVS_ANONYMOUS_SCOPES=admin setsid "$bin" serve --config "$home/kvs.toml" \
+        </dev/null >"$home/ready" 2>>"$home/log" 9>&- &
     pid=$!
     printf '%s\n' "$pid" >"$home/pid"
     wait_for "$ready_deadline_s" has_started_or_died "$1" "$pid" || fail "node $1 did not start"

@@ -13,6 +13,9 @@
 # A site needs only its join string. It listens on loopback, so it shares the host's network here:
 #
 #   KVS_JOIN=$(cat shop-7.join) docker run --detach --env KVS_JOIN --network host -v kvs:/var/lib/kvs kvs
+#
+# Its port serves only what you grant, as with --env KVS_ANONYMOUS_SCOPES="read:prices write:shops/7".
+# To manage it, run: docker exec CONTAINER kvs status --url unix:/var/lib/kvs/data/kvs.sock
 ARG PROGRAM=compiled
 
 FROM rust:1-bookworm AS compiled

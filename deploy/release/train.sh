@@ -112,7 +112,7 @@ start_member n3 --set http.tls.cert=n3.pem --set http.tls.key=n3-key.pem
 urls[n3]=${urls[n3]/http/https}
 send n3 POST /cluster/sync
 "$bin" site add shop --read app --write shop >shop.join 2>>n1.log
-start shop --join shop.join
+start shop --join shop.join --anonymous-scopes admin
 mix shop "shop/$some"
 send n2 PUT "/kv/app/$some" "$value"
 stop shop

@@ -63,17 +63,17 @@ pub(crate) struct Serve {
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     set: Vec<(String, String)>,
     /// Also listen on this Unix socket. Its owner, its group and root are administrators there,
-    /// without a token
+    /// without a token. By default, a node that has no `auth.keys_dir` and is not open to everyone
+    /// listens on `kvs.sock` in its data directory, which only its owner and root can use
     #[arg(long, value_name = "PATH", env = "KVS_SOCKET")]
     socket: Option<OsString>,
-    /// Permissions for requests without a token, e.g. 'read:prices write:shops/7'. By default, such
-    /// requests may do nothing if `auth.keys_dir` is set, or if the node is a site with --socket.
-    /// On any other node, they may do everything. A `read` permission also covers the private files
-    /// that `kvs apply` has put under its prefix
+    /// Permissions for requests to the port that have no token, e.g. 'read:prices write:shops/7', or
+    /// `admin` for everything. By default, they have none. A `read` permission also covers the
+    /// private files that `kvs apply` has put under its prefix
     #[arg(long, value_name = "SCOPES", env = "KVS_ANONYMOUS_SCOPES", value_parser = parse_scopes)]
     anonymous_scopes: Option<String>,
-    /// Run a standalone development node. It needs no configuration, and its data is deleted on
-    /// exit
+    /// Run a standalone development node. It needs no configuration, is open to every user of this
+    /// machine, and deletes its data on exit
     #[arg(long, group = "source", conflicts_with_all = ["config", "join", "data_dir"])]
     dev: bool,
     /// Format of the log on standard error. Set the level with `KVS_LOG`: trace, debug, info
@@ -125,9 +125,8 @@ pub(crate) fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     let (mut config, mut warnings) =
         configure(file, sets, temporary.as_ref(), &env, join.is_some())?;
     config.http.socket = args.socket.filter(|path| !path.is_empty()).map(PathBuf::from);
-    // Such a site has a way in for its administrator, and its machine has other users.
-    let is_closed = join.is_some() && config.http.socket.is_some();
-    config.auth.anonymous_scopes = args.anonymous_scopes.or(is_closed.then(String::new));
+    let default_scopes = if args.dev && config.auth.keys_dir.is_none() { "admin" } else { "" };
+    config.auth.grant_anonymous(args.anonymous_scopes.as_deref().unwrap_or(default_scopes));
     if config.sync.metered && join.is_none() {
         warnings.push("sync.metered only affects sites; see `kvs site add --help`".to_owned());
     }

@@ -73,12 +73,12 @@ fn bind(socket: &Socket, key: &str, address: SocketAddr) -> io::Result<()> {
     bound
 }
 
-/// Listens on a Unix socket that only its owner and group can use. It replaces the socket that an
-/// earlier process has left at `path`.
+/// Listens on a Unix socket with this `mode`. It replaces the socket that an earlier process has
+/// left at `path`.
 ///
 /// # Errors
 /// Fails if another process is listening there, or something else is in the way.
-pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
+pub fn bind_unix(path: &Path, mode: u32) -> io::Result<UnixListener> {
     let is_socket = path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket());
     if is_socket
         && UnixStream::connect(path).is_err_and(|it| it.kind() == io::ErrorKind::ConnectionRefused)
@@ -88,7 +88,7 @@ pub fn bind_unix(path: &Path) -> io::Result<UnixListener> {
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.bind(&SockAddr::unix(path)?)?;
     // Nobody can connect before the next call, whatever the umask is.
-    fs::set_permissions(path, Permissions::from_mode(0o660))?;
+    fs::set_permissions(path, Permissions::from_mode(mode))?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())

@@ -22,7 +22,7 @@ backup.dir = "$work/backups"
 gossip = { listen = "127.0.0.1:0", key_file = "$work/gossip.key" }
 peer = { listen = "127.0.0.1:0", ca = "$work/ca.pem", cert = "$work/n1.pem", key = "$work/n1-key.pem" }
 EOF
-"$kvs" serve --config n1.toml >ready &
+"$kvs" serve --config n1.toml --anonymous-scopes admin >ready &
 node=$!
 until grep -qs '^ready ' ready; do
     kill -0 "$node"

@@ -46,7 +46,8 @@ on_site() { "./$arch" --url "http://127.0.0.1:$((base + 9))" "$@"; }
 has() { "$1" get "$2" | cmp - "$3"; }
 
 start_site() {
-    "./$arch" serve --join shop.join --data-dir "$1" --set "http.listen=127.0.0.1:$((base + 9))" &>>log &
+    "./$arch" serve --join shop.join --data-dir "$1" --anonymous-scopes admin \
+        --set "http.listen=127.0.0.1:$((base + 9))" &>>log &
     site=$!
     eventually on_site sync
 }

@@ -90,7 +90,7 @@ curl --silent --fail --cacert <(compose run --rm -T --entrypoint cat kvs /cluste
 say "starting a site from its join string"
 KVS_JOIN=$(node 1 site add shop --read greeting --hub kvs-1) $docker run --detach --name kvs-site \
     --env KVS_JOIN --read-only --network kvs-test_default kvs-test >/dev/null
-eventually 60 "$docker" exec kvs-site kvs get greeting
+eventually 60 "$docker" exec kvs-site kvs get greeting --url unix:/var/lib/kvs/data/kvs.sock
 $docker rm --force --volumes kvs-site >/dev/null
 
 say "killing and restarting a node"

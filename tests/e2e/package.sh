@@ -80,6 +80,12 @@ eventually 'the node is ready' on 'kvs status --health ready'
 [[ $(on 'kvs get greeting') == hello ]] || fail "the node did not restart after being killed"
 printf 'installed as a service and restarted after a kill\n'
 
+for command in 'get greeting' 'put greeting mine'; do
+    said=$(as_nobody "! kvs $command" 2>&1) || fail "nobody could run: kvs $command"
+    [[ $said == *KVS_ANONYMOUS_SCOPES* ]] || fail "the refusal does not say what to do: $said"
+done
+printf 'gave another user nothing as a standalone node\n'
+
 on 'mkdir -m 755 /srv/web && echo hi >/srv/web/motd && kvs apply /srv/web web --private' >/dev/null
 on 'printf "PREFIX=web\nRELOAD=kvs put loaded @motd\n" >/etc/kvs/follow-web; systemctl start kvs-follow@web'
 [[ $(on 'kvs get loaded --wait 1m') == hi ]] || fail "the follower's unit does not work"

@@ -32,6 +32,8 @@ pub struct Place {
     pub binary: OsString,
     /// How to start the process.
     surroundings: Surroundings,
+    /// Whether the port serves everyone, unless the node has token keys.
+    is_open: bool,
     /// Logged errors that contain any of these strings are expected.
     bears: Vec<&'static str>,
     /// The CAs that clients trust, if HTTPS is enabled.
@@ -87,6 +89,7 @@ impl Place {
             join: None,
             binary: command::binary(),
             surroundings: Surroundings::default(),
+            is_open: true,
             bears: Vec::new(),
             trusted: None,
             token: None,
@@ -118,9 +121,15 @@ impl Place {
         self.token = Some(token.to_owned());
     }
 
+    /// Leaves the port as closed to requests without a token as it is by default.
+    pub fn keep_closed(&mut self) {
+        self.is_open = false;
+    }
+
     /// Gives the node a Unix socket, as its systemd unit does, and perhaps scopes for requests
     /// without a token.
     pub fn open_socket(&mut self, anonymous_scopes: Option<&str>) {
+        self.keep_closed();
         let socket = self.socket().display().to_string();
         let scopes = anonymous_scopes.map(|it| ("KVS_ANONYMOUS_SCOPES".to_owned(), it.to_owned()));
         let environment = scopes.into_iter().chain([("KVS_SOCKET".to_owned(), socket)]).collect();
@@ -180,6 +189,10 @@ impl Place {
             }
             None => command::clean(&self.binary),
         };
+        let has_keys = self.settings.get("auth").is_some_and(|it| it.get("keys_dir").is_some());
+        if self.is_open && !has_keys && self.develops.is_none() {
+            command.env("KVS_ANONYMOUS_SCOPES", "admin");
+        }
         command.envs(self.surroundings.environment.iter().cloned()).arg("serve");
         command.envs(self.join.iter().map(|join| ("KVS_JOIN", join)));
         match &self.develops {

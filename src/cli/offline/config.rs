@@ -84,7 +84,7 @@ fn findings(loaded: &LoadedConfig, clock: &Clock) -> (Vec<String>, Vec<String>) 
     }
     if !config.http.listen.ip().is_loopback() && config.http.insecure {
         warnings.push(format!(
-            "http.insecure allows anyone who can reach {} to read, write and delete all data",
+            "http.insecure gives anyone who can reach {} the permissions in --anonymous-scopes",
             config.http.listen
         ));
     }
@@ -110,9 +110,6 @@ fn findings(loaded: &LoadedConfig, clock: &Clock) -> (Vec<String>, Vec<String>) 
             faults.extend(found.faults);
             warnings.extend(found.warnings);
         }
-    }
-    if faults.is_empty() {
-        warnings.extend(config.open_member_warning().map(str::to_owned));
     }
     (faults, warnings)
 }

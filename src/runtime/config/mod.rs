@@ -81,9 +81,22 @@ pub struct AuthConfig {
     pub allow_anonymous_read: bool,
     pub allow_anonymous_write: bool,
     /// The `scope` claim that a request without a token gets. If this and `keys_dir` are unset, it
-    /// gets everything. Only `kvs serve` sets it, like [`HttpConfig::socket`].
+    /// gets everything. `kvs serve` always decides it, with [`Self::grant_anonymous`].
     #[serde(skip)]
     pub anonymous_scopes: Option<String>,
+}
+
+impl AuthConfig {
+    /// Gives requests without a token these `scopes`, which may be empty.
+    pub fn grant_anonymous(&mut self, scopes: &str) {
+        let opens = self.keys_dir.is_none() && scopes.split_whitespace().any(|it| it == "admin");
+        self.anonymous_scopes = (!opens).then(|| scopes.to_owned());
+    }
+
+    /// Whether every request may do anything.
+    pub fn is_open(&self) -> bool {
+        self.keys_dir.is_none() && self.anonymous_scopes.is_none()
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -292,10 +305,9 @@ impl Config {
     /// Warns about a member through which anyone gets past the other members' tokens.
     pub fn open_member_warning(&self) -> Option<&'static str> {
         let warning = "this member requires no tokens, so whoever can reach it is an admin of the \
-                       whole cluster, even if the other members require them; set auth.keys_dir";
-        let auth = &self.auth;
-        let is_open = auth.keys_dir.is_none() && auth.anonymous_scopes.is_none();
-        (self.clustering_enabled && is_open).then_some(warning)
+                       whole cluster, even if the other members require them; set auth.keys_dir, \
+                       and drop --anonymous-scopes";
+        (self.clustering_enabled && self.auth.is_open()).then_some(warning)
     }
 
     /// Like [`Self::load`], but returns the configuration even if it has problems.

@@ -33,8 +33,8 @@ impl Config {
             fault(
                 "http.listen",
                 "is not a loopback address, and requests are not authenticated; listen on \
-                 127.0.0.1, require tokens (auth.keys_dir), or set http.insecure = true to let \
-                 anyone who can reach the port read and write",
+                 127.0.0.1, require tokens (auth.keys_dir), or set http.insecure = true to give \
+                 anyone who can reach the port the permissions in --anonymous-scopes",
             );
         }
         for (key, problem) in web::problems(&self.http.hosts, &self.http.origins) {

@@ -55,6 +55,8 @@ const SITE_READING_THREADS: usize = 8;
 /// Larger ones would slow down the restart after a crash.
 const BUFFER_BYTES_MIN: usize = 3 << 20;
 const BUFFER_BYTES_MAX: usize = 48 << 20;
+/// The socket in the data directory.
+const OWN_SOCKET: &str = "kvs.sock";
 /// After a shutdown, the peer socket stays open until its last connection has drained.
 const REBIND_TRIES: usize = 300;
 const REBIND_PAUSE: Duration = Duration::from_millis(100);
@@ -178,7 +180,7 @@ struct Listeners {
 impl Listeners {
     fn bind(config: &Config) -> Result<Self, NodeError> {
         let bind_unix = |path: &Path| {
-            net::bind_unix(path).map_err(|error| {
+            net::bind_unix(path, 0o660).map_err(|error| {
                 NodeError::Start(format!(
                     "--socket (KVS_SOCKET): cannot listen on {}: {error}; choose a short path that \
                      nothing else uses, in a directory that this user may write to",
@@ -200,6 +202,25 @@ impl Listeners {
     }
 }
 
+/// Gives the user of a node without token keys a way in that the machine's other users lack. Call
+/// this once the store is open, so that the data directory belongs to this process.
+fn bind_own_socket(config: &Config) -> Option<UnixListener> {
+    if config.auth.keys_dir.is_some() || config.auth.is_open() {
+        return None;
+    }
+    let path = config.node.data_dir.join(OWN_SOCKET);
+    let bound = net::bind_unix(&path, 0o600).and_then(UnixListener::from_std);
+    let path = path.display();
+    match &bound {
+        Ok(_) => tracing::info!("to manage this node, run kvs with `--url unix:{path}`"),
+        // The path may be too long, or the file system full or unable to hold a socket.
+        Err(error) => tracing::warn!(
+            "cannot listen on {path}: {error}; to manage this node, choose another path with --socket"
+        ),
+    }
+    bound.ok()
+}
+
 /// Runs a node under one id.
 async fn serve(
     config: Config,
@@ -219,6 +240,7 @@ async fn serve(
     let (store, writer) =
         open_store(config, data_dir, data_files_max, &clock, &metrics, sockets.as_ref(), join)?;
     let (listener, socket) = spare.register()?;
+    let socket = socket.or_else(|| bind_own_socket(config));
     let http_address = listener.local_addr()?;
     let bound = sockets.as_ref().map(|it| (it.gossip.local_addr(), it.peer.local_addr()));
     let me = own_member(config, &store, clock.now(), http_address, bound);

@@ -206,8 +206,16 @@ pub(super) fn log_addresses(
         );
     } else if !http.ip().is_loopback() && config.http.insecure {
         tracing::warn!(
-            "http.insecure is set, so anyone who can reach {http} can read, write and delete all \
-             data; put an authenticating proxy in front of this node"
+            "http.insecure is set, so anyone who can reach {http} has the permissions in \
+             --anonymous-scopes; put an authenticating proxy in front of this node"
+        );
+    }
+    let auth = &config.auth;
+    let grants_all = auth.allow_anonymous_read || auth.allow_anonymous_write;
+    if auth.keys_dir.is_none() && auth.anonymous_scopes.as_deref() == Some("") && !grants_all {
+        tracing::info!(
+            "programs and browsers get no data from {http}; to admit them, grant permissions with \
+             --anonymous-scopes (KVS_ANONYMOUS_SCOPES), or set auth.keys_dir and give them tokens"
         );
     }
     if let Some(warning) = config.open_member_warning() {

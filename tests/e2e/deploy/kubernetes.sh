@@ -61,7 +61,7 @@ until kubectl patch service kvs-sites --subresource status \
     sleep 1
 done >/dev/null 2>&1 &
 guide 'Admit sites'
-site serve --join shop-7.join --data-dir "$work/site" >"$work/site.log" 2>&1 &
+site serve --join shop-7.join --data-dir "$work/site" --anonymous-scopes admin >"$work/site.log" 2>&1 &
 site_syncs 'at first'
 
 sed -i 's/newTag: .*/newTag: v2/' kustomization.yaml

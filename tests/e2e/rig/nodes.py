@@ -85,8 +85,10 @@ class BaseNode:
             config = self.cluster.home / f"{self.name}.toml"
             config.write_text("".join(f"{k} = {json.dumps(v)}\n" for k, v in self.settings.items()))
             command += ["--config", config]
+        opened = {} if "auth.keys_dir" in self.settings else {"KVS_ANONYMOUS_SCOPES": "admin"}
+        environment = {**opened, **self.environment}
         with self.entered(), open(self.log, "a") as log:
-            self.process = self.cluster.spawn(command, self.environment, stdout=log, stderr=log)
+            self.process = self.cluster.spawn(command, environment, stdout=log, stderr=log)
         return self
 
     def stop(self, kill=False):

@@ -230,8 +230,7 @@ async fn config_check_opens_the_files_and_lists_every_problem() {
         let line = ["config", "check", file].map(str::to_owned);
         kvs(line.into_iter().chain(sets))
     };
-    let warned = check(&[]).expect(0).err;
-    assert!(warned.lines().count() == 1 && warned.contains("requires no tokens"), "{warned}");
+    assert_eq!(check(&[]).expect(0).err, "");
     let none = || testbed.file("none");
     for (sets, words) in [
         (vec![("peer.cert", none())], &["none: No such file", "kvs cert node n1"][..]),

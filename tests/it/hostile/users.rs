@@ -16,6 +16,40 @@ fn as_root(node: &Node, arguments: &[&str]) -> Ended {
 }
 
 #[tokio::test]
+async fn by_default_a_node_serves_only_its_own_user() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let site = site::place("shop", &site::add(&hub, "shop", &["--write", "a"]));
+    let [alone, member] = [Testbed::alone(), Testbed::clustered()].map(|it| it.place("n2", &[]));
+    for mut place in [site, alone, member] {
+        place.keep_closed();
+        // The killed process leaves its socket behind.
+        let node = place.start().await.kill_and_restart().await;
+        node.serves().await;
+        for command in [&["get", "a"][..], &["put", "a", "2"], &["export"], &["status"]] {
+            on(&node, command).failed(1, &["--anonymous-scopes", "kvs.sock"]);
+        }
+        node.client.get("/v1/kv/a").await.expect(403);
+        let socket = node.place.data_dir().join("kvs.sock");
+        assert_eq!(mode(&socket), 0o600);
+        let url = format!("unix:{}", socket.display());
+        kvs(["--url", &url, "put", "a", "1"]).expect(0);
+        node.logs(&[&url]).await;
+        node.logs(&["--anonymous-scopes"]).await;
+    }
+}
+
+#[tokio::test]
+async fn a_node_that_cannot_make_its_socket_starts_and_stays_closed() {
+    let mut place = Testbed::alone().place("n1", &[]);
+    let too_long = place.dir.join("d".repeat(120));
+    place.set("node.data_dir", too_long.display().to_string());
+    place.keep_closed();
+    let node = place.start().await;
+    node.logs(&["WARN", "kvs.sock", "--socket"]).await;
+    node.client.put("/kv/a", "1").await.expect(401);
+}
+
+#[tokio::test]
 async fn a_site_with_a_socket_gives_others_only_what_is_granted() {
     let hub = Testbed::clustered().node("n1", &[]).await;
     hub.client.put("/kv/config/a", "1").await.expect(201);
@@ -95,8 +129,7 @@ async fn a_socket_replaces_nothing_that_is_in_use() {
     let [mut first, mut second] = ["n1", "n2"].map(|name| testbed.place(name, &[]));
     first.open_socket(None);
     let first = first.start().await;
-    // Only a site is closed by default.
-    first.client.put("/kv/a", "1").await.expect(201);
+    first.client.put("/kv/a", "1").await.expect(401);
 
     second.open_socket(None);
     fs::hard_link(first.place.socket(), second.socket()).unwrap();
@@ -112,7 +145,7 @@ async fn a_socket_replaces_nothing_that_is_in_use() {
 #[tokio::test]
 async fn a_follower_on_a_socket_never_asks_whoever_has_the_port() {
     let mut place = Testbed::alone().place("n1", &[]);
-    place.open_socket(None);
+    place.open_socket(Some("admin"));
     let mut node = place.start().await;
     let shop = Source::new(&[]);
     Source::new(&[("a", "1")]).apply(&node, &[]).expect(0);

@@ -40,6 +40,12 @@ function claimsOf(jwt) {
   return JSON.parse(new TextDecoder().decode(Uint8Array.from(binary, (c) => c.charCodeAt(0))));
 }
 
+/** A node without token keys accepts no token at all, and its refusal says how to open it. */
+async function whyClosed() {
+  const { detail = '' } = await (await fetchAs('/cluster')).json().catch(() => ({}));
+  return detail.includes('--anonymous-scopes') ? sentence(detail) : undefined;
+}
+
 /** Finds out what the user may do, and asks for a token if the answer is nothing. */
 export async function openSession() {
   /** @param {string} path */
@@ -50,7 +56,7 @@ export async function openSession() {
       return;
     }
     if (await isOpen('/ls/?limit=1')) sessionStorage.setItem('anonymous', 'read:');
-    else await signIn();
+    else await signIn(await whyClosed());
   }
   scopes = [sessionStorage.getItem('anonymous'), token && claimsOf(token).scope]
     .join(' ')

@@ -51,10 +51,11 @@ const EXPIRY_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 const CLOSED: Error = Error::fixed(
     Code::Unauthenticated,
-    "this node gives nothing to requests without a token. Run `kvs` as root, or grant them some \
-     scopes: add a line such as KVS_ANONYMOUS_SCOPES=\"read:prices write:shops/7\" to \
-     /etc/kvs/environment, and run `systemctl restart kvs`. Do not grant `read` on or above \
-     a prefix that has private files",
+    "this node gives nothing to requests without a token. Use its socket as root or as the node's \
+     user (by default, `--url unix:DATA_DIR/kvs.sock`), or start it with an option such as \
+     `--anonymous-scopes 'read:prices write:shops/7'`. For a service, set KVS_ANONYMOUS_SCOPES in \
+     /etc/kvs/environment, and run `systemctl restart kvs`. Do not grant `read` on or above a \
+     prefix that has private files",
 );
 
 pub(in crate::ops) struct AccessControl {
