@@ -226,8 +226,9 @@ impl Caller {
             Some(_) => format!("the token lacks the scope `{scope}`"),
             None => format!(
                 "requests without a token lack the scope `{scope}`; to grant it, add it to \
-                 KVS_ANONYMOUS_SCOPES in /etc/kvs/environment, and restart the node. Every user \
-                 of this machine then has it, so do not grant a scope that covers private files"
+                 --anonymous-scopes (for a service, KVS_ANONYMOUS_SCOPES in /etc/kvs/environment), \
+                 and restart the node. Every user of this machine then has it, so do not grant a \
+                 scope that covers private files"
             ),
         };
         Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope))
