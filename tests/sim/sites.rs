@@ -13,6 +13,7 @@ mod client;
 mod copies;
 mod decade;
 mod faults;
+mod first_starts;
 mod fleet;
 mod health;
 mod lifetimes;

@@ -9,6 +9,11 @@ pub fn add(member: &Node, name: &str, options: &[&str]) -> String {
     on(member, &[&["site", "add", name], options].concat()).expect(0).text().trim().to_owned()
 }
 
+/// Runs `kvs site rekey NAME` on `member`, and configures `site` with the new join string.
+pub fn rekey(member: &Node, name: &str, site: &mut Place) {
+    site.join = Some(on(member, &["site", "rekey", name]).expect(0).text().trim().to_owned());
+}
+
 /// Configures a site with an empty directory. Starting it does not wait for its first session.
 pub fn place(name: &str, join: &str) -> Place {
     let mut place = super::Testbed::alone().place(name, &[]);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use kvs_cluster::peer::{HubDialer as _, HubPeer, Link, SiteDialer, Stream, StreamKind};
+use kvs_core::model::Timestamp;
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{Hello, HubMessage, Join, Release};
 use kvs_core::proto::wire;
@@ -11,6 +12,11 @@ use kvs_runtime::telemetry::Metrics;
 use serde_json::{Value, json};
 
 use super::Answer;
+
+/// A site that claims to have had terms is not asked about its data directory.
+pub fn hello_of_a_known_site(now: Timestamp) -> Hello {
+    Hello { now, terms_changed_at: Timestamp::ZERO.next(), ..Hello::default() }
+}
 
 pub struct Thief {
     link: Arc<dyn Link<HubPeer>>,
@@ -26,7 +32,7 @@ impl Thief {
         let link = dialer.dial(&join.hubs, &join.authorities).await.expect("a hub");
         let mut control = link.open(StreamKind::System).await.expect("a stream");
         let release = Release { protocols: PROTOCOLS, software: "1".to_owned() };
-        let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
+        let hello = Hello { is_metered: true, ..hello_of_a_known_site(clock.now()) };
         for frame in [wire::encode(&release), wire::encode(&hello)] {
             control.send(&frame).await.expect("it is sent");
         }

@@ -3,6 +3,7 @@
 //! Backups are taken by a running node. Restoring works offline, directly on the data directory.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
 use reqwest::Method;
@@ -32,8 +33,13 @@ Examples:
 It is safe to rejoin from a backup of any age. Keys deleted since the backup stay deleted. To undo
 a delete, run `kvs export --from BACKUP PREFIX | kvs import -` instead.
 
-Tokens that were revoked since the backup work again until the node has connected to a peer. In a
-new cluster, revoke them again.";
+Tokens that were revoked since the backup work again until the node has connected to a peer. A
+new cluster has no peer that knows, so it starts closed: its members refuse every token that was
+issued before the restore, and serve no site until you run `kvs site admit`.";
+
+/// What an operator has to do because a new cluster starts closed.
+pub(super) const CLOSED: &str = "the members refuse all earlier tokens, and serve no site yet; \
+    issue new tokens with `kvs token new`, and review the sites with `kvs site admit`";
 
 #[derive(Debug, Args)]
 #[command(after_help = RESTORE_HELP)]
@@ -99,6 +105,10 @@ pub(crate) fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     });
     drop(counter);
     let backup = restored.map_err(CliError::usage)?;
+    if cluster.is_some() {
+        // Tokens are dated in whole seconds, and those from the second of the restore are refused.
+        std::thread::sleep(Duration::from_secs(1));
+    }
     let dir = data_dir.display().to_string();
     let keys = backup.keys;
     let at = backup.made_at.rfc3339();
@@ -106,6 +116,8 @@ pub(crate) fn restore(command: &Restore, out: &mut Output<'_>) -> Result {
     out.json_or_text(json!({ "data_dir": dir, "keys": keys, "at": at }).to_string(), &text)?;
     if command.key_file.is_none() {
         warn_about_deletes(backup_dir, out)?;
+    } else {
+        notice(&format!("note: {CLOSED}"));
     }
     if backup.unconfirmed {
         notice(&format!("warning: {}", api::BackupBody::UNCONFIRMED));

@@ -1,5 +1,6 @@
 //! Commands that set up, inspect, manage and back up a cluster.
 
+mod admit;
 pub(crate) mod backup;
 pub(crate) mod deploy;
 pub(crate) mod init;

@@ -10,6 +10,7 @@ use reqwest::header::{HeaderName, IF_MATCH, IF_NONE_MATCH};
 use serde::Serialize;
 use serde_json::json;
 
+use super::admit::{Admit, admit};
 use super::manage;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
@@ -86,6 +87,8 @@ pub(crate) enum SiteCommand {
     /// writes remain on the site's disk
     #[command(visible_alias = "rm")]
     Remove(Name),
+    /// Serve sites again after `kvs restore --new-cluster`, or list those that wait
+    Admit(Admit),
 }
 
 #[derive(Debug, Args)]
@@ -166,6 +169,7 @@ pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output
             }
             set(client, &name, &change, out).await
         }
+        SiteCommand::Admit(command) => admit(client, command, out).await,
         SiteCommand::Rekey(Name { name }) => {
             issue_key(client, &name, IF_MATCH, SiteBody::default(), out).await?;
             if !out.is_json() {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The protocols that this release speaks, with members and with sites. Version 0.1.0 has only 9,
 /// and each later release has added one.
-pub const PROTOCOLS: Protocols = Protocols { oldest: 9, newest: 13 };
+pub const PROTOCOLS: Protocols = Protocols { oldest: 9, newest: 14 };
 
 /// What to do about two nodes that share no protocol.
 pub const UPGRADE_ADVICE: &str = "upgrade the one that runs the older release";

@@ -1,8 +1,9 @@
 //! The join string, and the messages between a site and its hub.
 //!
 //! The site opens every stream. On the first stream, it sends its [`Release`] and a [`Hello`], and
-//! the hub sends [`HubMessage`], which the site answers with a [`SiteMessage`]. On the other
-//! streams, the site sends [`SiteRequest`]s, and the hub answers each in order.
+//! the hub sends [`HubMessage`], which the site answers with a [`SiteMessage`] or a
+//! [`DataDirectory`]. On the other streams, the site sends [`SiteRequest`]s, and the hub answers each
+//! in order.
 
 use std::fmt;
 
@@ -32,6 +33,8 @@ pub const PART_BYTES: usize = 16 << 10;
 
 /// The first protocol in which a site reports its faults.
 pub const HEALTH_PROTOCOL: u32 = 10;
+/// The first protocol that has [`HubMessage::Identify`].
+pub const IDENTIFY_PROTOCOL: u32 = 14;
 /// The most faults that a hub keeps for one site.
 pub const FAULTS_MAX: usize = 8;
 
@@ -132,7 +135,7 @@ pub struct Hello {
     pub now: Timestamp,
     /// Drawn at each start. It tells two machines with one join string apart.
     pub process: u64,
-    /// The [`Terms::changed_at`] that the site was last given.
+    /// The [`Terms::changed_at`] that the site was last given for its join string, or zero.
     pub terms_changed_at: Timestamp,
     /// The last tag in a [`HubMessage::Revoked`].
     pub revocations: ShortId,
@@ -140,6 +143,15 @@ pub struct Hello {
     pub is_metered: bool,
     /// Set if the site has a hub that works. It then only wants one that reaches other members.
     pub has_hub: bool,
+}
+
+/// A site's answer to [`HubMessage::Identify`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DataDirectory {
+    /// When the site first opened the directory. To the microsecond, this tells two machines apart.
+    pub created_at: Timestamp,
+    /// Set if a repair has lost data, which may have included the terms and the true `created_at`.
+    pub has_lost_data: bool,
 }
 
 /// What each connection tells a site.
@@ -252,6 +264,9 @@ pub enum HubMessage {
     /// Precedes the welcome if the hub has a part of a value of up to 64 KiB. Since protocol 13, in
     /// which [`Welcome::progress`] is only for larger values.
     MediumProgress(Progress),
+    /// Asks a site that has no terms yet for its [`DataDirectory`], before any other message. Needs
+    /// [`IDENTIFY_PROTOCOL`].
+    Identify,
 }
 
 /// A message from the site on the first stream, after its hello.

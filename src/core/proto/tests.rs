@@ -56,6 +56,7 @@ fn the_schema_of_replication_is_pinned() {
 fn the_schema_of_sites_is_pinned() {
     Schema::default()
         .bincode::<site::CloseReason>()
+        .bincode::<site::DataDirectory>()
         .bincode::<site::Floor>()
         .bincode::<site::Hello>()
         .bincode::<site::HubMessage>()

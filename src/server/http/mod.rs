@@ -69,6 +69,7 @@ pub fn router(ops: Arc<Ops>) -> Router {
         .route("/quorum", get(quorum::status).put(quorum::set))
         .route("/sites", get(sites::list))
         .route("/sites/{name}", get(sites::get).put(sites::put).delete(sites::remove))
+        .route("/admissions", get(sites::admissions).post(sites::admit))
         .route("/admin/backup", get(admin::backups).post(admin::back_up))
         .route("/access/revocations", get(admin::revocations).post(admin::revoke))
         .route("/tunnel", get(tunnel::open))

@@ -25,6 +25,7 @@ mod health;
 mod history;
 mod list;
 mod read;
+mod restored;
 mod rollout;
 mod shared;
 mod status;

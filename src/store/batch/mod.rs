@@ -19,7 +19,9 @@ use crate::format::feed::{BLOCK_ENTRIES_MAX, encode_block};
 use crate::format::records::has_value;
 use crate::format::{Cause, FeedEntry, Log, Overlay, RecordSum, Stored, Summand, meta};
 use crate::shared::Shared;
-use crate::state::{AuditedWrite, Author, CachedMeta, FeedBlock, SpanChanges, VoteChanges};
+use crate::state::{
+    AuditedWrite, Author, CachedMeta, FeedBlock, SpanChanges, VoteChanges, restored,
+};
 use crate::types::{Causal, Change, WriteError};
 pub(crate) use clocks::Stamp;
 use kvs_core::model::{Header, Key, Timestamp, Version};
@@ -181,6 +183,7 @@ impl<'a> WriteBatch<'a> {
             stamps.raised = (stamps.totals.high_water, self.uptime);
         }
         self.finish_records();
+        self.note_restore();
         let changed = self.pending.records.keys();
         self.pending.spans.finish_spans(&self.shared.saved_tree, &mut self.overlay, changed);
         self.finish_context();
@@ -211,6 +214,21 @@ impl<'a> WriteBatch<'a> {
             })?;
         }
         Ok(self.pending)
+    }
+
+    /// Copies the time of the cluster's restore, if this batch stores its record.
+    fn note_restore(&mut self) {
+        let found = self.pending.records.iter().find(|(key, _)| key.as_str() == restored::KEY);
+        let found = found.and_then(|(key, slot)| Some((key.clone(), slot.now.clone()?)));
+        let Some((key, stored)) = found else { return };
+        match self.value(&key, &stored).map(|value| restored::parse(&value)) {
+            Ok(Some(at)) => {
+                self.pending.cached_meta.restored_at = Some(at);
+                self.overlay.put_meta(meta::RESTORED_AT, &at);
+            }
+            Ok(None) => {}
+            Err(error) => self.overlay.fail(error),
+        }
     }
 
     /// Works out how the Merkle tree changes, and writes the marker.

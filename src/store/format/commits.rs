@@ -124,5 +124,7 @@ pub(crate) fn commit_meta(
         overlay.set(Family::Meta, name.as_bytes().to_vec(), value.map(Into::into));
     }
     CommitMarker::load(engine)?.advance(&mut overlay);
+    // A site that lost its identity in a power cut would be taken for a second machine.
+    overlay.changes.must_sync = true;
     overlay.commit()
 }

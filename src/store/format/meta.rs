@@ -23,6 +23,8 @@ pub(crate) const IDENTITY: &str = "identity";
 pub(crate) const NAME: &str = "name";
 /// The ids this node had before it was restored or renamed, oldest first.
 pub(crate) const FORMER_IDS: &str = "former_ids";
+/// When the cluster was started from a backup, if it was.
+pub(crate) const RESTORED_AT: &str = "restored_at";
 /// The known members, so that the node can find them after a restart.
 pub(crate) const MEMBERS: &str = "members";
 pub(crate) const TOTALS: &str = "totals";
@@ -120,6 +122,7 @@ pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     check.meta::<Vec<KnownMember>>(MEMBERS);
     check.meta::<SystemSet>(SYSTEM);
     check.meta::<String>(NAME);
+    check.meta::<Timestamp>(RESTORED_AT);
     check.meta::<()>(BOOTSTRAPPED);
     check.meta::<()>(MUST_SYNC);
     check.meta::<Vec<NodeId>>(FORMER_IDS);

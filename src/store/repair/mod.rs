@@ -449,6 +449,7 @@ impl<'a> NewDatabase<'a> {
         self.copy_meta_entry::<String>(source, last, meta::NAME)?;
         self.copy_meta_entry::<Vec<KnownMember>>(source, last, meta::MEMBERS)?;
         self.copy_meta_entry::<SystemSet>(source, last, meta::SYSTEM)?;
+        self.copy_meta_entry::<Timestamp>(source, last, meta::RESTORED_AT)?;
         self.copy_meta_entry::<NodeMode>(source, last, meta::MODE)?;
         self.copy_meta_entry::<(u64, String)>(source, last, meta::COPIED_VOTER)?;
         // A site may be cut off for weeks, so it goes on serving what it has.

@@ -1,5 +1,6 @@
 //! The small values that every batch needs.
 
+use super::restored;
 use crate::engine::{Engine, Family, StorageError};
 use crate::format::{CommitMarker, Log, meta};
 use kvs_core::model::Timestamp;
@@ -14,6 +15,7 @@ pub(crate) struct CachedMeta {
     /// No earlier report is of the kind `let_go`. Not stored.
     pub discarded_from: u64,
     pub mode: NodeMode,
+    pub restored_at: Option<Timestamp>,
     /// Not stored: after a restart the sweep starts from the beginning.
     pub due: Due,
 }
@@ -26,6 +28,7 @@ impl CachedMeta {
             reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
             discarded_from: 0,
             mode: meta::get(engine, meta::MODE)?.unwrap_or_default(),
+            restored_at: restored::load(engine)?,
             due: Due::default(),
         })
     }

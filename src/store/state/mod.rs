@@ -15,6 +15,7 @@ pub mod identity;
 mod large_reads;
 pub(crate) mod quota;
 mod recent;
+pub(crate) mod restored;
 mod saved_tree;
 mod sessions;
 mod sites;

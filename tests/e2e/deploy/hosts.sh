@@ -222,6 +222,7 @@ for n in 2 4; do must has_all_writes "$n"; done
 must client 4 put strong/restored yes
 must client 2 site set shop --hub '[fd00::2]:7947'
 join_site rekey shop
+must client 2 site admit shop
 site_syncs 'with the restored cluster'
 eventually is_quiet 2 4
 did "the restored cluster works over IPv6"

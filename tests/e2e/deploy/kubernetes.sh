@@ -88,5 +88,6 @@ guide Restore
 is_healthy
 in_vain 'no such key' client any get after/backup
 must client any put strong/restored yes
+must client any site admit shop-7
 site_syncs 'with the restored cluster'
 finish

@@ -94,7 +94,8 @@ fn now() -> Timestamp {
 
 fn greeting() -> [Vec<u8>; 2] {
     let release = Release { protocols: PROTOCOLS, software: "1".to_owned() };
-    [wire::encode(&release), wire::encode(&Hello { now: now(), ..Hello::default() })]
+    let hello = Hello { now: now(), terms_changed_at: Timestamp::ZERO.next(), ..Hello::default() };
+    [wire::encode(&release), wire::encode(&hello)]
 }
 
 /// Returns the site's write number `counter`.
@@ -185,6 +186,7 @@ impl World {
         let (store, number) = (&self.side.store, self.thief.number());
         let own = ["w/".to_owned(), format!(".kvs/lost/{number}/")];
         let status = key(&format!(".kvs/status/{number}/n1"));
+        let started = format!(".kvs/started/{}/", self.thief.key);
         let mut context = store
             .sessions()
             .context()
@@ -192,7 +194,7 @@ impl World {
         let records = store.shared_ranges().find(&ALL_KEYS, usize::MAX, |key, header| {
             if header.origin == store.identity().node {
                 context.remove(&Run::up_to(header.dot).into());
-                if key == status {
+                if key == status || key.as_str().starts_with(&started) {
                     return None;
                 }
             } else {

@@ -1,5 +1,6 @@
 //! Multi-node tests, each covering a single feature or fault.
 
+mod admission;
 mod backups;
 pub mod certificates;
 mod clocks;

@@ -719,6 +719,7 @@ async fn a_site_keeps_its_id_and_the_hub_its_data_through_damage_and_a_reinstall
 
     shop.kill();
     fs::remove_dir_all(shop.place.data_dir()).expect("it is removed");
+    site::rekey(&hub, "shop", &mut shop.place);
     shop = shop.restart().await;
     assert_eq!(shop.id, id);
     shop.reads("/kv/shops/7/sale", "1").await;

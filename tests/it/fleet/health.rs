@@ -69,6 +69,7 @@ async fn a_follower_that_fails_or_dies_shows_everywhere() {
     let (mut replaced, _) = shops.remove(2);
     replaced.stop().await;
     fs::remove_dir_all(replaced.place.data_dir()).unwrap();
+    site::rekey(&hub, "replaced", &mut replaced.place);
     let _replaced = replaced.restart().await;
     for name in ["dead", "replaced"] {
         shows(&hub, name, "failing", "follower of app/ is not running").await;
@@ -355,7 +356,9 @@ async fn a_backlog_that_turns_into_reports_stays_whole() {
 
     // The spare writes the same keys later, so the whole backlog loses.
     fs::remove_dir_all(shop.place.data_dir()).unwrap();
-    let (hub, mut spare) = (hub.restart().await, shop.restart().await);
+    let hub = hub.restart().await;
+    site::rekey(&hub, "shop", &mut shop.place);
+    let mut spare = shop.restart().await;
     spare.serves().await;
     for number in 0..20 {
         spare.client.put(&format!("/kv/shop/{number}"), "spare").await.expect(201);
@@ -364,6 +367,7 @@ async fn a_backlog_that_turns_into_reports_stays_whole() {
     spare.stop().await;
     fs::remove_dir_all(spare.place.data_dir()).unwrap();
     fs::rename(broken, spare.place.data_dir()).unwrap();
+    site::rekey(&hub, "shop", &mut spare.place);
     let repaired = spare.restart().await;
     site::settled(&repaired).await;
     assert_eq!(hub.client.get("/sites/shop").await.json()["lost_writes"], 20);

@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use crate::support::client::{noise, text};
 use crate::support::command::on;
+use crate::support::thief::hello_of_a_known_site;
 use crate::support::{Node, SOON, Testbed, site};
 
 const SECRET: &str = "\"not for shop 1\"";
@@ -65,7 +66,7 @@ impl Thief {
         let release = Release { protocols: PROTOCOLS, software: "\x1b[2J".repeat(99) };
         control.send(&wire::encode(&release)).await.ok()?;
         // A metered site may be silent for longer.
-        let hello = Hello { now: clock.now(), is_metered: true, ..Hello::default() };
+        let hello = Hello { is_metered: true, ..hello_of_a_known_site(clock.now()) };
         control.send(&wire::encode(&hello)).await.ok()?;
         let HubMessage::Welcome(_) = receive(&mut control).await? else { return None };
         let requests = link.open(StreamKind::Session).await.ok()?;

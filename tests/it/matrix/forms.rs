@@ -205,6 +205,8 @@ pub const NODE_FORMS: &[(Who, &str, &str)] = &[
     (Who::Admin, "GET /sites/nobody", ""),
     (Who::Admin, "PUT /sites/nobody | if-match: *", "{}"),
     (Who::Admin, "DELETE /sites/nobody", ""),
+    (Who::Admin, "GET /admissions", ""),
+    (Who::Admin, "POST /admissions", r#"{"sites":["nobody"]}"#),
     (Who::Admin, "GET /admin/backup", ""),
     (Who::Admin, "POST /admin/backup", "{}"),
     (Who::Admin, "GET /access/revocations", ""),

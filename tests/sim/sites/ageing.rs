@@ -188,8 +188,7 @@ fn a_known_copy_gets_no_floor() {
     in_virtual_time(1, async {
         let mut script = Script::begin().await;
         script.fleet.cut(&[SPARE], &[1, 2]);
-        script.fleet.install(SPARE, script.fleet.installs[&SITE].clone());
-        script.fleet.start(SPARE);
+        script.clone_site();
         script.fleet.pass(10 * SECOND).await;
         script.leave().await;
         script.put(SITE, "unsent").await;

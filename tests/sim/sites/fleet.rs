@@ -10,7 +10,8 @@ use kvs_cluster::site::{Hub, Site, SiteChange};
 use kvs_core::model::{CaHash, Header, HubAddress, Key, Prefix, SiteKey, SiteNumber, SiteScope};
 use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::Join;
-use kvs_runtime::clock::Source as _;
+use kvs_runtime::clock::{Clock, Source as _};
+use kvs_store::repair::repair;
 use kvs_store::{LostWrite, Store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -39,6 +40,8 @@ const PATIENCE_LONG: Duration = Duration::from_secs(2_000);
 pub const AMPLE_BYTES: u64 = 1 << 30;
 /// Part of the error of a site whose hub has too many of its runs.
 pub const AT_CAP: &str = "compact";
+/// Part of the error of a site whose join string has started another data directory.
+pub const SECOND_MACHINE: &str = "another data directory";
 
 /// A site's running process.
 pub struct SiteUp {
@@ -222,11 +225,16 @@ impl Fleet {
         self.sites.remove(&slot);
     }
 
-    /// Kills a node, and gives it a copy of `disk` or an empty one.
+    /// Kills a node, and gives it a copy of `disk` or an empty one. A site's empty disk is what a
+    /// repair leaves that could read nothing, since a new one would need a new join string.
     pub fn swap_disk(&mut self, slot: usize, disk: Option<&Disk>) {
         self.kill(slot);
         let host = self.nodes[slot].disk.host.clone();
+        let is_lost_by_site = disk.is_none() && slot >= self.plan.founders;
         let disk = disk.map_or_else(|| Disk::new(host.clone()), |disk| disk.copy(host.clone()));
+        if is_lost_by_site {
+            repair(&disk, &Clock::from_source(host.clock)).expect("the disk is good");
+        }
         self.audit.disk_replaced(slot, disk.records());
         self.nodes[slot].disk = Arc::new(disk);
     }
@@ -341,7 +349,11 @@ impl Fleet {
             let Some(record) = self.hubs[&0].record(SiteNumber::within(join.id)) else { continue };
             let error = self.sites[&slot].site.status().error.unwrap_or_default();
             let is_waiting = error.contains("may not make them") || error.contains(AT_CAP);
-            if record.quota_bytes < 1 << 20 || error.contains("newer settings") {
+            if error.contains(SECOND_MACHINE) {
+                // The disk was set back to its first start, which the members have since forgotten.
+                self.swap_disk(slot, None);
+                self.start(slot);
+            } else if record.quota_bytes < 1 << 20 || error.contains("newer settings") {
                 self.change_site(
                     0,
                     slot,

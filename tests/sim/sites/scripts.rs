@@ -63,6 +63,15 @@ impl Script {
             .await;
     }
 
+    /// Starts the spare machine from a copy of the site's disk.
+    pub fn clone_site(&mut self) {
+        let Self { fleet, .. } = self;
+        let disk = fleet.copy_disk(SITE);
+        fleet.swap_disk(SPARE, Some(&disk));
+        fleet.install(SPARE, fleet.installs[&SITE].clone());
+        fleet.start(SPARE);
+    }
+
     pub async fn write(&mut self, slot: usize, change: Change) {
         let write = Write { key: self.key.clone(), change, conditions: Vec::new(), uuid: None };
         self.fleet.store(slot).expect("it is up").write(write).await.expect("the disk is good");
@@ -189,8 +198,7 @@ fn copies_of_a_metered_site_get_each_others_writes_at_once() {
     in_virtual_time(1, async {
         let mut script = Script::begin_with(regressions::plan(5, []), true).await;
         script.fleet.cut(&[SPARE], &[0]);
-        script.fleet.install(SPARE, script.fleet.installs[&SITE].clone());
-        script.fleet.start(SPARE);
+        script.clone_site();
         script.fleet.pass(60 * SECOND).await;
         script.put(SITE, "shared").await;
         let found = script.fleet.store(SPARE).expect("it is up").record_now(&script.key);

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use kvs_cluster::peer::{HubDialer, Stream, StreamKind};
 use kvs_core::model::site::{ALL_KEYS, below, only};
 use kvs_core::model::{
-    Ancestry, Content, ContentType, Dot, Header, Key, SiteKey, SiteNumber, Version,
+    Ancestry, Content, ContentType, Dot, Header, Key, SiteKey, SiteNumber, Timestamp, Version,
 };
 use kvs_core::proto::context::Run;
 use kvs_core::proto::release::PROTOCOLS;
@@ -79,10 +79,9 @@ impl Thief {
         let mut first = link.open(StreamKind::System).await.ok()?;
         let release = Release { protocols: PROTOCOLS, software: "sim".to_owned() };
         first.send(&wire::encode(&release)).await.ok()?;
-        first
-            .send(&wire::encode(&Hello { now: self.clock.now(), ..Hello::default() }))
-            .await
-            .ok()?;
+        let terms_changed_at = Timestamp::ZERO.next();
+        let hello = Hello { now: self.clock.now(), terms_changed_at, ..Hello::default() };
+        first.send(&wire::encode(&hello)).await.ok()?;
         let HubMessage::Welcome(_) = receive(&mut first).await? else { return None };
         let mut stream = link.open(StreamKind::Session).await.ok()?;
         loop {

@@ -1,4 +1,4 @@
-//! The bodies of `/sites`.
+//! The bodies of `/sites` and `/admissions`.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -96,6 +96,29 @@ pub struct SiteStatus {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub join_prefix: Option<String>,
+}
+
+/// The sites that a cluster does not serve because it was restored from a backup.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Admissions {
+    /// The sites that nobody has admitted yet, sorted by name.
+    pub waiting: Vec<WaitingSite>,
+}
+
+/// A site, and what it could reach once it is admitted.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct WaitingSite {
+    pub name: String,
+    /// The prefixes that it may read, besides those in `write`.
+    pub read: Vec<String>,
+    pub write: Vec<String>,
+}
+
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AdmitBody {
+    /// The names of the sites to admit. A site that is not waiting stays as it is.
+    pub sites: Vec<String>,
 }
 
 /// A member of 0.1.0 sends no health.

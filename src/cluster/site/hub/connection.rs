@@ -21,7 +21,7 @@ use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{HubAddress, Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 use kvs_core::proto::site::{
-    CloseReason, HEALTH_PROTOCOL, Hello, HubMessage, Release, Terms, Welcome,
+    CloseReason, HEALTH_PROTOCOL, Hello, HubMessage, IDENTIFY_PROTOCOL, Release, Terms, Welcome,
 };
 
 const HELLO_WAIT: Duration = Duration::from_secs(20);
@@ -199,7 +199,11 @@ impl Hub {
         };
         let hello: Hello = receive(stream).await?;
         let site_clock = (self.agree_on_time(hello.now)?, self.clock().instant());
+        self.check_admitted(site).await?;
         self.check_should_serve(site, &hello, changed_at)?;
+        if hello.terms_changed_at == Timestamp::ZERO && protocol >= IDENTIFY_PROTOCOL {
+            self.check_first_start(site, stream).await?;
+        }
         let next_welcome = self.site_table().entry(site).next_welcome;
         if let Some(at) = next_welcome {
             sleep_until(at).await;

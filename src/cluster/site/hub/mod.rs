@@ -2,11 +2,13 @@
 //! admits them, answers their requests and pushes new writes to them.
 //!
 //! - `directory` stores which sites exist.
+//! - `admission` keeps out a second machine, and the sites that a restore has closed.
 //! - `status` stores what the members know about each site, and `health` finds problems in it.
 //! - `connection` serves one site, with its `requests` and its `push_queue`.
 //! - `holds` tells the store which tombstones the sites and the other members may still need.
 //! - `site_table` keeps the state that must outlast a connection.
 
+mod admission;
 mod connection;
 mod directory;
 mod health;

@@ -121,11 +121,14 @@ impl Hub {
         };
         let is_cloned = all
             .iter()
-            .any(|it| it.presence.is_some_and(is_rival) || it.cloned_key == Some(record.key));
+            .any(|it| it.presence.is_some_and(is_rival) || it.cloned_key == Some(record.key))
+            || self.was_started_twice(&record).map_err(WriteError::from)?;
         let judge =
             if presence.is_some() { latest } else { all.iter().max_by_key(|it| it.judged_at) };
         let undone = self.describe_lost_change(&record).map_err(WriteError::from)?;
-        let error = undone
+        let closure = self.describe_closure(&record).map_err(WriteError::from)?;
+        let error = closure
+            .or(undone)
             .or_else(|| is_cloned.then(|| CloseReason::Replaced.to_string()))
             .or_else(|| judge?.error.clone());
         let connection = self.site_table().entry(&record).connection.clone();
@@ -217,10 +220,22 @@ impl Hub {
         SiteConnection { site, hello, .. }: &SiteConnection,
     ) -> Result<bool, StorageError> {
         let wanted = site.clone();
+        if self.read(move |hub| hub.was_started_twice(&wanted)).await? {
+            return Ok(true);
+        }
+        let wanted = site.clone();
         Ok(self.read(move |hub| hub.statuses(&wanted)).await?.iter().any(|it| {
             it.cloned_key == Some(site.key)
                 || it.presence.is_some_and(|it| it.process != hello.process)
         }))
+    }
+
+    /// Whether any hub has welcomed the site with its present key.
+    pub(super) fn has_served_key(&self, site: &SiteRecord) -> Result<bool, StorageError> {
+        Ok(self
+            .statuses(site)?
+            .iter()
+            .any(|it| it.told.as_ref().is_some_and(|it| it.0 == site.key)))
     }
 
     /// Returns what each hub knows of a site.

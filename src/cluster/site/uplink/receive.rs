@@ -64,7 +64,7 @@ pub(super) async fn receive_messages(
             }
             HubMessage::Stopping => return Err(connection.drain().await),
             HubMessage::Close(reason) => return Err(reason.into()),
-            HubMessage::Welcome(_) | HubMessage::MediumProgress(_) => {
+            HubMessage::Welcome(_) | HubMessage::MediumProgress(_) | HubMessage::Identify => {
                 return Err(LinkError::unexpected());
             }
         }

@@ -14,7 +14,9 @@ use crate::peer::{Closed, PeerError, Stream, StreamKind, printable};
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::{HubAddress, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
-use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Progress, Release, Welcome};
+use kvs_core::proto::site::{
+    CloseReason, DataDirectory, Hello, HubMessage, Progress, Release, Welcome,
+};
 
 /// How long a welcome may take, besides a few round trips.
 const WELCOME_WAIT: Duration = Duration::from_secs(4);
@@ -41,7 +43,7 @@ pub(super) struct Greeting {
     pub welcome: Welcome,
     /// What the hub has of the values that the site was sending.
     pub uploaded: PerLane<Progress>,
-    /// When the site sent its hello.
+    /// When the site sent the last message that the welcome answers.
     pub hello_at: Instant,
 }
 
@@ -218,12 +220,22 @@ impl<'a> Search<'a> {
             is_metered: site.settings().metered,
             has_hub,
         };
-        let hello_at = site.clock().instant();
+        let mut hello_at = site.clock().instant();
         let greet = timeout(WELCOME_WAIT + 6 * link.round_trip(), async {
             let mut stream = link.open(StreamKind::System).await?;
             send(&mut stream, &release).await?;
             send(&mut stream, &hello).await?;
-            let (medium, message) = match receive(&mut stream).await? {
+            let mut message = receive(&mut stream).await?;
+            if message == HubMessage::Identify {
+                let directory = DataDirectory {
+                    created_at: site.store().identity().joined_at,
+                    has_lost_data: site.store().blocking(|it| it.site().has_lost_data()).await,
+                };
+                hello_at = site.clock().instant();
+                send(&mut stream, &directory).await?;
+                message = receive(&mut stream).await?;
+            }
+            let (medium, message) = match message {
                 HubMessage::MediumProgress(progress) => (progress, receive(&mut stream).await?),
                 message => (Progress::default(), message),
             };

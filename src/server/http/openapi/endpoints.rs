@@ -14,7 +14,7 @@ use kvs_client::api::request::{
 };
 use kvs_client::api::rollout::{Rollout, Rollouts};
 use kvs_client::api::schema::{AnySchema, schema_of};
-use kvs_client::api::sites::{SiteBody, SiteStatus, Sites};
+use kvs_client::api::sites::{Admissions, AdmitBody, SiteBody, SiteStatus, Sites};
 use kvs_client::api::{
     BackupBody, Backups, Children, Cluster, Copies, Envelope, Erased, Health, History, Left, Mode,
     QuorumStatus, Revocation, RevocationsBody, Scanned, Sessions, SupersededBody, TxnOutcome,
@@ -41,6 +41,7 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route("/quorum", &[("GET", &QUORUM), ("PUT", &SET_VOTERS)]),
     route("/sites", &[("GET", &SITES)]),
     route("/sites/{name}", &[("GET", &SITE), ("PUT", &PUT_SITE), ("DELETE", &REMOVE_SITE)]),
+    route("/admissions", &[("GET", &ADMISSIONS), ("POST", &ADMIT)]),
     route("/admin/backup", &[("GET", &BACKUPS), ("POST", &BACK_UP)]),
     route("/access/revocations", &[("GET", &REVOCATIONS), ("POST", &REVOKE)]),
     route("/tunnel", &[("GET", &TUNNEL)]),
@@ -756,6 +757,25 @@ static REMOVE_SITE: ApiEndpoint = ApiEndpoint {
     example_path: Some("/sites/shop-7"),
     example: r#"{"deleted":1}"#,
     ..endpoint("remove_site", Right::Admin)
+};
+
+static ADMISSIONS: ApiEndpoint = ApiEndpoint {
+    summary: "Lists the sites that wait to be admitted. A cluster that was started from a backup \
+              serves none of the backup's sites until then.",
+    replies: &[Success::json::<Admissions>("The sites that wait.")],
+    errors: &[HUB_ERRORS],
+    example: r#"{"waiting":[]}"#,
+    ..endpoint("admissions", Right::Admin)
+};
+
+static ADMIT: ApiEndpoint = ApiEndpoint {
+    summary: "Admits sites after a restore, without changing their settings. If one of the names is \
+              unknown, no site is admitted.",
+    body: Some(Payload::json::<AdmitBody>(r#"{"sites":["shop-7"]}"#)),
+    replies: &[Success::json::<Admissions>("The sites that still wait.")],
+    errors: &[HUB_ERRORS, &[Code::BadJson, Code::BodyTooLarge, Code::SiteNotFound]],
+    example: r#"{"waiting":[]}"#,
+    ..endpoint("admit", Right::Admin)
 };
 
 static BACKUPS: ApiEndpoint = ApiEndpoint {

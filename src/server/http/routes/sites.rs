@@ -1,4 +1,4 @@
-//! `/sites`: adding, changing and removing sites.
+//! `/sites`: adding, changing and removing sites. `/admissions`: admitting them after a restore.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,7 @@ use axum::response::Json;
 use crate::http::extract::{NoParams, Params, RequestBody, WriteHeaders, unescape};
 use crate::ops::{Admin, Error};
 use kvs_client::api::Erased;
-use kvs_client::api::sites::{SiteStatus, Sites};
+use kvs_client::api::sites::{Admissions, AdmitBody, SiteStatus, Sites};
 use kvs_core::model::{Condition, Tags};
 
 pub(in crate::http) async fn list(admin: Admin, _: Params<NoParams>) -> Result<Json<Sites>, Error> {
@@ -52,6 +52,22 @@ pub(in crate::http) async fn remove(
 ) -> Result<Json<Erased>, Error> {
     admin.remove_site(&name(&uri)).await?;
     Ok(Json(Erased { deleted: 1 }))
+}
+
+pub(in crate::http) async fn admissions(
+    admin: Admin,
+    _: Params<NoParams>,
+) -> Result<Json<Admissions>, Error> {
+    admin.admissions().await.map(Json)
+}
+
+pub(in crate::http) async fn admit(
+    admin: Admin,
+    _: Params<NoParams>,
+    body: RequestBody,
+) -> Result<Json<Admissions>, Error> {
+    let AdmitBody { sites } = body.json(admin.caller()).await?;
+    admin.admit_sites(sites).await.map(Json)
 }
 
 /// A broken escape gives an empty name, which is rejected like any other invalid one.

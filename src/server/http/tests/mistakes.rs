@@ -101,7 +101,8 @@ const ROUTES: &[Mistake] = &[
          `/txn`, `/copies`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
          `/watch/{prefix}`, `/rollout/{prefix}`, `/rollouts`, `/cluster`, `/cluster/sync`, \
          `/cluster/mode`, `/cluster/leave`, \
-         `/quorum`, `/sites`, `/sites/{name}`, `/admin/backup`, `/access/revocations`, `/tunnel`, \
+         `/quorum`, `/sites`, `/sites/{name}`, `/admissions`, `/admin/backup`, \
+         `/access/revocations`, `/tunnel`, \
          `/health/live`, `/health/ready`, `/health/readable`, `/health/strong`, `/metrics`, `/openapi.json`",
     ),
     (

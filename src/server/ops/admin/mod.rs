@@ -1,6 +1,7 @@
 //! Administration: sync, mode, leaving, backups and token revocation. The submodules manage `sites`
 //! and `voters`.
 
+mod admissions;
 pub(super) mod sites;
 mod voters;
 

@@ -101,7 +101,7 @@ impl Admin {
         Err(Error::new(Code::NotReplicated, detail))
     }
 
-    fn serving_hub(&self) -> Result<&Hub, Error> {
+    pub(super) fn serving_hub(&self) -> Result<&Hub, Error> {
         let Some(hub) = &self.ops.node.hub else {
             let detail = if self.ops.node.site.is_some() {
                 "this node is a site, and only members manage sites; send the request to a member"

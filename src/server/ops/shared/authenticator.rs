@@ -39,6 +39,7 @@ impl<'a> Authenticator<'a> {
         connection: Option<Arc<dyn ClientConnection>>,
     ) -> Result<Caller, Error> {
         let mut caller = self.ops.access.authenticate(token, is_admin, author.address)?;
+        self.ops.check_issued_since_restore(&caller)?;
         caller.connection = connection;
         if self.ops.is_site() {
             // In this order, a site that has finished syncing is certain to have its scope.

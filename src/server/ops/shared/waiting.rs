@@ -204,6 +204,8 @@ impl Ops {
 
     /// Fails if the caller's token has become invalid since the request began.
     pub(crate) fn recheck(&self, caller: &Caller) -> Result<(), Error> {
+        // A new member only learns of a restore during its initial sync.
+        self.check_issued_since_restore(caller)?;
         self.access.recheck(caller).map_err(|why| invalidated_error(&why))
     }
 }

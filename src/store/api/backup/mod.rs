@@ -9,6 +9,7 @@
 //! renamed into place. A directory with a manifest is therefore always a complete backup. It shares
 //! no file with the node or with another backup, so one flipped bit spoils at most one of them.
 
+mod close;
 mod make;
 mod restore;
 
@@ -23,6 +24,7 @@ use uuid::Uuid;
 use crate::engine::rocks::DATABASE_DIR;
 use crate::engine::rocks::RocksSettings;
 pub use crate::types::BackupError;
+pub use close::closed_key;
 use kvs_core::model::Timestamp;
 use kvs_runtime::clock::Clock;
 pub use make::{Groups, Snapshot};

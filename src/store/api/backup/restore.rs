@@ -7,10 +7,12 @@
 
 use std::fs::File;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 use std::{fs, io};
 
 use uuid::Uuid;
 
+use super::close::close;
 use super::{Backup, COPY, FileSum, MANIFEST, PARTIAL, at, hash, sync_dir};
 use crate::engine::rocks::{DATABASE_DIR, Rocks, database_dir};
 use crate::engine::{Engine, OpenError};
@@ -22,7 +24,7 @@ use kvs_core::proto::system::{GossipKeys, SystemSet};
 use kvs_runtime::clock::Clock;
 
 /// Restores the backup in `from` into `data_dir`. The node rejoins its old cluster unless
-/// `new_cluster` is set. `progress` receives the number of bytes copied so far.
+/// `new_cluster` is set, which starts closed. `progress` receives the number of bytes copied so far.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -57,8 +59,11 @@ pub fn restore(
         copied += sum.bytes;
         progress(copied);
     }
-    let engine = Rocks::open_restored(&partial, COPY)?;
-    prepare(&engine, new_cluster, clock)?;
+    let engine = Arc::new(Rocks::open_restored(&partial, COPY)?);
+    let identity = prepare(engine.as_ref(), new_cluster, clock)?;
+    if new_cluster.is_some() && !identity.is_site() {
+        close(engine.clone(), clock)?;
+    }
     drop(engine);
     fs::rename(&partial, &database).map_err(at(&database))?;
     sync_dir(&database).map_err(at(data_dir))?;
@@ -81,11 +86,16 @@ fn copy(from: &Path, to: &Path, sum: &FileSum) -> Result<(), BackupError> {
     }
 }
 
-/// Resets the metadata that is no longer valid after a restore.
-fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Result<(), OpenError> {
+/// Resets the metadata that is no longer valid after a restore, and returns the node's identity.
+fn prepare(
+    engine: &dyn Engine,
+    new_cluster: Option<Uuid>,
+    clock: &Clock,
+) -> Result<Identity, OpenError> {
     let old: Option<Identity> = meta::get(engine, meta::IDENTITY)?;
     let cluster = new_cluster.or(old.and_then(|old| old.cluster));
-    let mut entries = Identity::renew(old, clock, cluster).entries(engine)?;
+    let identity = Identity::renew(old, clock, cluster);
+    let mut entries = identity.entries(engine)?;
     if new_cluster.is_some() {
         let system: Option<SystemSet> = meta::get(engine, meta::SYSTEM)?;
         let keyless = |mut set: SystemSet| {
@@ -98,5 +108,6 @@ fn prepare(engine: &dyn Engine, new_cluster: Option<Uuid>, clock: &Clock) -> Res
         totals.horizon.has_had_peer = false;
         entries.push((meta::TOTALS.into(), Some(meta::encode(&totals))));
     }
-    Ok(commit_meta(engine, entries)?)
+    commit_meta(engine, entries)?;
+    Ok(identity)
 }

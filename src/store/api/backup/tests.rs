@@ -7,6 +7,8 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::api::Store;
+use crate::format::commits::commit_meta;
+use crate::format::meta;
 use crate::rocks::Rocks;
 use crate::tests::{Opened, put, rocks};
 use kvs_core::model::Key;
@@ -61,6 +63,28 @@ async fn a_restored_backup_has_the_same_data_and_a_new_node_id() {
     assert_eq!((value(other, "a"), value(other, "b")), (Some(b"one".to_vec()), None));
     other.write(put("a", b"two")).await.unwrap();
     assert_eq!(value(other, "a"), Some(b"two".to_vec()));
+}
+
+#[tokio::test]
+async fn a_new_cluster_remembers_its_latest_restore() {
+    let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
+    let clock = Clock::from_source(source.clone());
+    let mut opened = filled(&home, &source).await;
+    assert_eq!(opened.store.restored_at(), None);
+    for round in 1..=2 {
+        let [dir, data] = ["backup", "data"].map(|it| home.path().join(format!("{it}{round}")));
+        back_up(&opened.store, dir.clone(), false).await.unwrap();
+        source.pass(HOUR);
+        restore(&dir, &data, Some(Uuid::from_u128(round)), &clock, &mut |_| ()).unwrap();
+        let engine = rocks(&data.join(DATABASE_DIR));
+        if round == 1 {
+            // A member of 0.5.0 has only the record.
+            commit_meta(engine.as_ref(), vec![(meta::RESTORED_AT.into(), None)]).unwrap();
+        }
+        opened = Opened::new(engine, &source);
+        assert_eq!(opened.store.restored_at(), Some(clock.now()));
+        assert_eq!(opened.store.counts().keys, 1);
+    }
 }
 
 #[tokio::test]

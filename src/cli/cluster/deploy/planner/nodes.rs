@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use similar::{ChangeTag, TextDiff};
 
 use super::Planner;
+use crate::cluster::backup::CLOSED;
 use crate::cluster::deploy::checks::{Host, LOCK_OUT};
 use crate::cluster::deploy::facts::{Facts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, ExtraFacts, Step};
@@ -593,6 +594,7 @@ impl<'a> Planner<'a> {
             call.changes.extend(host.files_to_update(keys.secret_file()));
             Some(call).filter(|call| Some(&call.node) == first.as_ref())
         });
+        self.say(CLOSED);
         self.start_and_update();
         Ok(())
     }

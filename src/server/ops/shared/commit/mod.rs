@@ -6,6 +6,7 @@
 //! `strong` has the writes that wait for the quorum, `txn` the transactions, and `swap_queues` the
 //! swaps that queue.
 
+mod admit;
 mod readers;
 mod strong;
 mod swap_queues;
@@ -19,6 +20,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::OwnedMutexGuard;
 use uuid::Uuid;
 
+pub(in crate::ops) use admit::AdmitSites;
 pub use readers::{QuorumReader, StoreReader};
 pub(in crate::ops) use swap_queues::SwapQueues;
 pub(in crate::ops) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};

@@ -304,6 +304,10 @@ impl StoreReader {
         self.0.system_set()
     }
 
+    pub(in crate::ops) fn restored_at(&self) -> Option<Timestamp> {
+        self.0.restored_at()
+    }
+
     pub(in crate::ops) fn is_audited(&self) -> bool {
         self.0.is_audited()
     }

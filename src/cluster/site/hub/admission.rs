@@ -1,0 +1,117 @@
+//! Decides whether to serve a site whose join string is valid.
+//!
+//! | key | meaning |
+//! |---|---|
+//! | `.kvs/started/KEY/TIME` | the join string of this public key has started this data directory |
+//! | `.kvs/closed/NUMBER` | the site came from a backup, and no operator has admitted it since |
+//!
+//! Neither is a part of the site's record. A change of that record would date it anew, and the hub
+//! could then no longer tell that the site has newer terms.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::directory::key_in;
+use super::{Hub, SiteError};
+use crate::peer::Stream;
+use crate::site::{LinkError, receive, send};
+use kvs_core::model::site::below;
+use kvs_core::model::{Key, SiteRecord};
+use kvs_core::proto::site::{CloseReason, DataDirectory, HubMessage};
+use kvs_store::backup::closed_key;
+use kvs_store::{StorageError, Store, WriteError};
+
+fn started_folder(site: &SiteRecord) -> String {
+    format!(".kvs/started/{}", site.key)
+}
+
+impl Hub {
+    /// Asks a site that has never been served who it is, and refuses a second machine. That machine
+    /// would take over the site's dots, and make the first one's unsent writes count as discarded.
+    pub(super) async fn check_first_start(
+        &self,
+        site: &Arc<SiteRecord>,
+        stream: &mut Stream,
+    ) -> Result<(), LinkError> {
+        send(stream, &HubMessage::Identify).await?;
+        let DataDirectory { created_at, has_lost_data } = receive(stream).await?;
+        let own = key_in(&started_folder(site), created_at.micros());
+        let record = site.clone();
+        let (started, was_served) =
+            self.read(move |hub| (hub.started(&record), hub.has_served_key(&record))).await;
+        let started = started?;
+        // Before protocol 14, a first start left no other trace than the site's status.
+        if started.is_empty() && !was_served? {
+            return Ok(self.store().hub().put_internal(vec![(own, Some(Bytes::new()))]).await?);
+        }
+        if started.contains(&own) || has_lost_data || site.scope.write().is_empty() {
+            return Ok(());
+        }
+        let why = format!(
+            "another data directory has already used this site's join string, and may have unsent \
+             writes. Give this machine a site of its own with `kvs site add`; or, if the other one \
+             is gone for good, get a new join string with `kvs site rekey {}`",
+            site.name
+        );
+        self.record_error(site, &why);
+        Err(CloseReason::Refused(why).into())
+    }
+
+    /// Whether hubs that were apart have each admitted another machine. Both may have unsent writes
+    /// by now, so both are still served. May block.
+    pub(super) fn was_started_twice(&self, site: &SiteRecord) -> Result<bool, StorageError> {
+        Ok(!site.scope.write().is_empty() && self.started(site)?.len() > 1)
+    }
+
+    fn started(&self, site: &SiteRecord) -> Result<Vec<Key>, StorageError> {
+        let range = below(&started_folder(site));
+        self.store().shared_ranges().find(&range, usize::MAX, |key, _| Some(key))
+    }
+
+    /// Fails if the site is waiting for an operator since a restore.
+    pub(super) async fn check_admitted(&self, site: &Arc<SiteRecord>) -> Result<(), LinkError> {
+        let site = site.clone();
+        let closure = self.read(move |hub| hub.describe_closure(&site)).await?;
+        closure.map_or(Ok(()), |why| Err(CloseReason::Refused(why).into()))
+    }
+
+    /// Says why the site is not served, if a restore has closed it. May block.
+    pub(super) fn describe_closure(
+        &self,
+        site: &SiteRecord,
+    ) -> Result<Option<String>, StorageError> {
+        Ok(self.store().head_now(&closed_key(site.number()))?.map(|_| {
+            format!(
+                "the cluster was restored from a backup; if this site was not removed, rekeyed or \
+                 changed after that backup, run `kvs site admit {}`",
+                site.name
+            )
+        }))
+    }
+
+    /// Lists the sites that a restore has closed, in the order of their names.
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub async fn closed_sites(&self) -> Result<Vec<Arc<SiteRecord>>, SiteError> {
+        let hub = self.clone();
+        let find = move |_: &_| {
+            let mut closed = Vec::new();
+            for site in hub.records() {
+                closed.extend(hub.describe_closure(&site).map_err(WriteError::from)?.map(|_| site));
+            }
+            Ok(closed)
+        };
+        self.store().blocking(find).await
+    }
+
+    /// Serves these sites again after a restore. `store` names the author.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn admit_sites(store: &Store, sites: &[Arc<SiteRecord>]) -> Result<(), WriteError> {
+        let deletes = sites.iter().map(|site| (closed_key(site.number()), None));
+        store.hub().put_internal(deletes.collect()).await
+    }
+}
