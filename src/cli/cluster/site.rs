@@ -284,15 +284,14 @@ fn warn_of_patterns(site: &SiteStatus) {
     }
 }
 
-/// Names the members that have not heard of a change, and may have made one of their own.
+/// Names the members that have not heard of a change.
 async fn warn_of_unreached(client: &Client) {
     let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
     let Ok(cluster) = cluster else { return };
     for member in manage::peers(&cluster).filter(|it| !it.connected) {
         let name = &member.name;
         notice(&format!(
-            "{name} is not connected, and goes by the old settings and join string until it syncs. If \
-             the site is changed there too, one change undoes the other; `kvs site list` will say so"
+            "{name} is not connected, and goes by the old settings and join string until it syncs"
         ));
     }
 }

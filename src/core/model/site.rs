@@ -29,6 +29,9 @@ pub const SITES: &str = ".kvs/sites";
 /// The folder with the last record of each site that has lost to a concurrent change.
 pub const UNDONE: &str = ".kvs/undone";
 const LOST: &str = ".kvs/lost/";
+/// Has a site's statuses, inside its folder under [`LOST`]. Hubs of every release replicate that
+/// folder with this site alone. The name sorts before those of the reports.
+const FOLLOWERS: &str = ".followers";
 /// No scope covers these.
 const WITHHELD: [&str; 2] = [".kvs", "strong/.consul"];
 /// Greater than every key, because UTF-8 has no such byte.
@@ -73,9 +76,21 @@ impl SiteNumber {
         Self::new(actor.checked_sub(SITE_ACTOR)? >> ACTOR_BITS)
     }
 
+    /// The site whose [private folder](Self::lost_prefix) has `key`, and the key's name in it.
+    fn of_private(key: &Key) -> Option<(Self, &str)> {
+        let (number, name) = key.as_str().strip_prefix(LOST)?.split_once('/')?;
+        Some((number.parse().ok()?, name))
+    }
+
     /// The site whose report is stored under `key`, if any.
     pub fn of_report(key: &Key) -> Option<Self> {
-        key.as_str().strip_prefix(LOST)?.split_once('/')?.0.parse().ok()
+        Self::of_private(key).filter(|(_, name)| !covers(FOLLOWERS, name)).map(|(site, _)| site)
+    }
+
+    /// If a follower's status is stored under `key`, returns its site and the followed prefix.
+    pub fn of_status(key: &Key) -> Option<(Self, &str)> {
+        let (site, name) = Self::of_private(key)?;
+        Some((site, name.strip_prefix(FOLLOWERS)?.strip_prefix('/')?))
     }
 
     /// The actor of this site that ends in these `bits`.
@@ -102,9 +117,20 @@ impl SiteNumber {
         self.actor(0)..=self.actor(u64::MAX)
     }
 
-    /// Where this site's reports of lost writes are stored.
+    /// This site's private folder, with its reports of lost writes and its [`Self::status_folder`].
     pub fn lost_prefix(self) -> Prefix {
         Prefix::parse(&format!("{LOST}{self}")).unwrap_or_else(|_| unreachable!("it is valid"))
+    }
+
+    /// The keys of this site's reports of lost writes.
+    pub fn reports(self) -> KeyRange {
+        below(self.status_folder().as_str()).end..below(self.lost_prefix().as_str()).end
+    }
+
+    /// Where this site's followers store their statuses, each under the prefix that it follows.
+    pub fn status_folder(self) -> Prefix {
+        let folder = format!("{LOST}{self}/{FOLLOWERS}");
+        Prefix::parse(&folder).unwrap_or_else(|_| unreachable!("it is valid"))
     }
 }
 
@@ -350,7 +376,7 @@ impl SiteScope {
     }
 }
 
-/// What a site and its hub exchange: the site's scope, and its reports of lost writes.
+/// What a site and its hub exchange: the site's scope, and its private folder.
 #[derive(Clone, Debug)]
 pub struct Share {
     /// The site's id.
@@ -383,13 +409,13 @@ impl Share {
         Self::new(self.site, SiteScope { read: Vec::new(), write: self.scope.write.clone() }).ranges
     }
 
-    fn is_report(&self, key: &Key) -> bool {
-        SiteNumber::of_report(key) == Some(self.number())
+    fn is_private(&self, key: &Key) -> bool {
+        SiteNumber::of_private(key).is_some_and(|(site, _)| site == self.number())
     }
 
     /// Whether the site holds `key`.
     pub fn holds(&self, key: &Key) -> bool {
-        self.scope.reads(key) || self.is_report(key)
+        self.scope.reads(key) || self.is_private(key)
     }
 
     /// Whether `range` is not empty, and the site holds all of it.
@@ -404,7 +430,7 @@ impl Share {
 
     /// Whether a hub takes the site's records for `key`. Only a quorum writes strong keys.
     pub fn may_write(&self, key: &Key) -> bool {
-        (self.scope.writes(key) && !key.is_strong()) || self.is_report(key)
+        (self.scope.writes(key) && !key.is_strong()) || self.is_private(key)
     }
 
     /// Whether a hub takes this record from the site.

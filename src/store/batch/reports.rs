@@ -164,7 +164,7 @@ impl WriteBatch<'_> {
     }
 
     /// Keeps a site's settings that have lost to a concurrent change, so that every member can show
-    /// them. Does nothing for other keys. A removal needs no report, because it cannot lose.
+    /// any that it could not merge. Does nothing for other keys. A removal cannot lose.
     pub(crate) fn save_undone_settings(
         &mut self,
         key: &Key,
@@ -176,7 +176,6 @@ impl WriteBatch<'_> {
             && winner.is_some_and(|winner| winner.is_live(self.now))
             && let Ok(undone) = Key::parse(&format!("{UNDONE}/{name}"))
         {
-            tracing::warn!("a change to site {name} has lost to one on another member");
             let value = self.value(key, lost).ok();
             self.pending.shared_reports.push((undone, value));
         }

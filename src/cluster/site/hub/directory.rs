@@ -3,20 +3,23 @@
 //! | key | value |
 //! |---|---|
 //! | `.kvs/sites/NAME` | the [`SiteRecord`], in JSON |
+//! | `.kvs/editions/NAME/NUMBER.MEMBER` | that record, as this member last wrote it |
 //! | `.kvs/undone/NAME` | a record that has lost to a concurrent change, until the next change |
 //! | `.kvs/removed/NUMBER` | the name of a site that was removed |
 //! | `.kvs/retired/KEY` | `NAME/NUMBER` of the site that had this public key |
 //!
 //! The records under `removed` and `retired` are never deleted or replaced, so a removal cannot
-//! lose to a concurrent edit.
+//! lose to a concurrent edit. A site's settings are the [`merge`] of its record and its editions.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Hub;
+use super::editions::{DatedSite, Edition, merge};
 use super::status_record::Status;
+use super::{Hub, TICK};
 use kvs_core::model::site::{HUBS_MAX, SITES, UNDONE, below};
 use kvs_core::model::{
     Content, HubAddress, Key, Member, NodeId, Prefix, Record, SiteKey, SiteNumber, SiteRecord,
@@ -25,9 +28,12 @@ use kvs_core::model::{
 use kvs_core::proto::site::CloseReason;
 use kvs_store::{StorageError, Store, WriteError};
 
+const EDITIONS: &str = ".kvs/editions";
 const REMOVED: &str = ".kvs/removed";
 const RETIRED: &str = ".kvs/retired";
 const SITES_MAX: usize = 10_000;
+/// The most statuses of followers that are deleted with their site.
+const STATUSES_MAX: usize = 1000;
 const QUOTA_BYTES: u64 = 256 << 20;
 
 /// A change to a site. What is `None` stays as it is.
@@ -77,7 +83,23 @@ pub(super) fn key_in(folder: &str, name: impl std::fmt::Display) -> Key {
 
 /// Splits `key` if it belongs to the directory.
 fn folder_and_name(key: &Key) -> Option<(&str, &str)> {
-    key.as_str().rsplit_once('/').filter(|(folder, _)| [SITES, REMOVED, RETIRED].contains(folder))
+    let (folder, name) = key.as_str().rsplit_once('/')?;
+    match folder.rsplit_once('/') {
+        Some((EDITIONS, site)) => Some((EDITIONS, site)),
+        _ => [SITES, REMOVED, RETIRED].contains(&folder).then_some((folder, name)),
+    }
+}
+
+/// Keys to write together. `None` deletes one.
+type Values = Vec<(Key, Option<Bytes>)>;
+
+/// What is stored under one name. That can be several sites, one after the other.
+#[derive(Default)]
+struct Named {
+    /// The record and the editions, by their keys.
+    editions: BTreeMap<Key, Edition>,
+    /// When the record was last written or deleted.
+    recorded_at: Timestamp,
 }
 
 /// The site whose status should show that a key was refused, if any, and the reason.
@@ -86,7 +108,10 @@ type Denial = (Option<Arc<SiteRecord>>, String);
 /// A copy of those records in memory.
 #[derive(Default)]
 pub(super) struct Directory {
-    /// Each record with its timestamp, by name.
+    stored: BTreeMap<String, Named>,
+    /// The names whose stored keys may have to be corrected.
+    unsettled: BTreeSet<String>,
+    /// Each merged record with its timestamp, by name.
     sites: BTreeMap<String, (Arc<SiteRecord>, Timestamp)>,
     /// The names that each key and each number has been seen under. Check them against `sites`.
     by_key: BTreeMap<SiteKey, BTreeSet<String>>,
@@ -100,7 +125,7 @@ pub(super) struct Directory {
 impl Directory {
     pub(super) fn load(store: &Store) -> Self {
         let mut all = Self::default();
-        let loaded = [SITES, REMOVED, RETIRED].into_iter().try_for_each(|folder| {
+        let loaded = [REMOVED, RETIRED, SITES, EDITIONS].into_iter().try_for_each(|folder| {
             let keys =
                 store.shared_ranges().find(&below(folder), usize::MAX, |key, _| Some(key))?;
             keys.iter().try_for_each(|key| {
@@ -114,17 +139,16 @@ impl Directory {
     /// Takes in the record of `key`. Returns the name of the site that it is about, if any.
     fn update(&mut self, store: &Store, key: &Key, found: Option<Record>) -> Option<String> {
         let (folder, name) = folder_and_name(key)?;
+        let written_at = found.as_ref().map(|it| it.header.version.timestamp);
         let found = found.filter(|it| it.header.content != Content::Tombstone);
-        if folder == SITES {
-            self.sites.remove(name);
-            if let Some(found) = found
-                && let Ok(site) = serde_json::from_slice::<Arc<SiteRecord>>(&found.body)
-            {
-                store.hub().set_quota(site.number(), site.quota_bytes);
-                self.by_key.entry(site.key).or_default().insert(name.to_owned());
-                self.by_number.entry(site.number()).or_default().insert(name.to_owned());
-                self.sites.insert(name.to_owned(), (site, found.header.version.timestamp));
+        if folder == SITES || folder == EDITIONS {
+            let named = self.stored.entry(name.to_owned()).or_default();
+            named.editions.remove(key);
+            named.editions.extend(found.and_then(Edition::decode).map(|it| (key.clone(), it)));
+            if folder == SITES {
+                named.recorded_at = written_at.unwrap_or_default();
             }
+            self.resolve(store, name);
             return Some(name.to_owned());
         }
         let found = found?;
@@ -134,24 +158,59 @@ impl Directory {
         let number = number.parse().ok();
         if folder == REMOVED {
             self.removed.extend(name.parse().map(|number| (number, site.clone())));
+            self.resolve(store, &site);
         } else {
             self.retired.extend(name.parse().map(|key| (key, (site.clone(), number))));
         }
         Some(site)
     }
 
+    /// Brings the site of this name up to date with what is stored.
+    fn resolve(&mut self, store: &Store, name: &str) {
+        self.sites.remove(name);
+        self.unsettled.insert(name.to_owned());
+        if let Some((DatedSite { site, .. }, changed_at)) = self.merged(name) {
+            store.hub().set_quota(site.number(), site.quota_bytes);
+            self.by_key.entry(site.key).or_default().insert(name.to_owned());
+            self.by_number.entry(site.number()).or_default().insert(name.to_owned());
+            self.sites.insert(name.to_owned(), (Arc::new(site), changed_at));
+        }
+    }
+
+    fn editions(&self, name: &str) -> impl Iterator<Item = (&Key, &Edition)> {
+        self.stored.get(name).into_iter().flat_map(|named| &named.editions)
+    }
+
+    /// Merges the editions of the last site to be written under this name that was not removed.
+    fn merged(&self, name: &str) -> Option<(DatedSite, Timestamp)> {
+        let all = self.editions(name).map(|(_, edition)| edition);
+        let mut editions: Vec<_> = all.filter(|it| !self.is_removed(it.site())).collect();
+        let newest = *editions.iter().max_by_key(|it| it.written_at())?;
+        editions.retain(|it| it.site().id == newest.site().id);
+        Some((merge(&editions)?, newest.written_at().max(self.stored.get(name)?.recorded_at)))
+    }
+
+    /// Returns the merged site if the record under its name says something else.
+    fn misrecorded(&self, name: &str) -> Option<DatedSite> {
+        let (merged, changed_at) = self.merged(name)?;
+        let named = self.stored.get(name)?;
+        let record = named.editions.get(&key_in(SITES, name)).map(Edition::site);
+        // If an edition is newer, the record that was written with it has yet to arrive.
+        (changed_at == named.recorded_at && record != Some(&merged.site)).then_some(merged)
+    }
+
     /// The sites, in the order of their names.
     pub(super) fn records(&self) -> impl Iterator<Item = &Arc<SiteRecord>> {
-        self.sites.values().map(|(site, _)| site).filter(|site| !self.is_removed(site))
+        self.sites.values().map(|(site, _)| site)
     }
 
     pub(super) fn get(&self, name: &str) -> Option<&Arc<SiteRecord>> {
-        self.sites.get(name).map(|(site, _)| site).filter(|site| !self.is_removed(site))
+        self.sites.get(name).map(|(site, _)| site)
     }
 
     fn with_key(&self, key: SiteKey) -> Option<&(Arc<SiteRecord>, Timestamp)> {
         let mut named = self.by_key.get(&key)?.iter().filter_map(|name| self.sites.get(name));
-        named.find(|(site, _)| site.key == key && !self.is_removed(site))
+        named.find(|(site, _)| site.key == key)
     }
 
     fn with_number(&self, number: SiteNumber) -> impl Iterator<Item = &Arc<SiteRecord>> {
@@ -222,11 +281,12 @@ impl Hub {
     ) -> Result<bool, SiteError> {
         Member::check_name(name).map_err(invalid)?;
         let _editing = self.0.editing.lock().await;
-        let old = self.directory().get(name).cloned();
+        let dated = self.directory().merged(name).map(|(dated, _)| dated);
+        let old = dated.as_ref().map(|dated| dated.site.clone());
         let mut site = match (&old, change.is_new) {
             (Some(_), Some(true)) => return Err(SiteError::Exists),
             (None, Some(false)) => return Err(SiteError::NotFound),
-            (Some(old), _) => SiteRecord::clone(old),
+            (Some(old), _) => old.clone(),
             (None, _) => SiteRecord {
                 name: name.to_owned(),
                 id: self.new_id()?,
@@ -247,15 +307,16 @@ impl Hub {
         if !(1..=HUBS_MAX).contains(&self.hubs_for(&site).len()) {
             return Err(invalid(format!("name 1 to {HUBS_MAX} hubs for the site to dial (--hub)")));
         }
-        let json = serde_json::to_vec(&site).map_err(invalid)?;
-        let mut values =
-            vec![(key_in(SITES, name), Some(json.into())), (key_in(UNDONE, name), None)];
+        let mut dated = dated.unwrap_or_else(|| DatedSite::new(site.clone()));
+        dated.change(site.clone(), self.clock().now());
+        let mut values = self.record_entries(dated)?;
+        values.push((key_in(UNDONE, name), None));
         if old.as_ref().is_none_or(|old| old.key != site.key) {
             let all = self.directory();
             if all.retired.contains_key(&site.key) || all.with_key(site.key).is_some() {
                 return Err(invalid("this public key has been used before; make a new one"));
             }
-            values.extend(old.as_deref().map(retirement_entry));
+            values.extend(old.as_ref().map(retirement_entry));
         }
         self.write_directory(store, values).await?;
         Ok(old.is_none())
@@ -268,13 +329,78 @@ impl Hub {
     pub async fn remove(&self, store: &Store, name: &str) -> Result<(), SiteError> {
         let _editing = self.0.editing.lock().await;
         let site = self.directory().get(name).cloned().ok_or(SiteError::NotFound)?;
-        let removal = (key_in(REMOVED, site.number()), Some(site.name.clone().into()));
-        let mut values = vec![removal, retirement_entry(&site)];
+        let mut values = Values::new();
+        // A site that another member has added under this name meanwhile must not take its place.
+        let named: Vec<_> =
+            self.directory().editions(name).map(|(_, it)| it.site().clone()).collect();
+        for each in named.iter().chain([&*site]) {
+            let removal = (key_in(REMOVED, each.number()), Some(name.to_owned().into()));
+            values.extend([removal, retirement_entry(each)]);
+        }
+        values.sort();
+        values.dedup();
         values.extend([SITES, UNDONE].map(|folder| (key_in(folder, name), None)));
-        let statuses = self.read(move |hub| hub.status_keys(site.number())).await;
-        let statuses = statuses.map_err(WriteError::from)?;
+        let statuses = self.read(move |hub| {
+            let folder = below(site.number().status_folder().as_str());
+            let of_followers =
+                hub.store().shared_ranges().find(&folder, STATUSES_MAX, |key, _| Some(key))?;
+            Ok::<_, StorageError>([hub.status_keys(site.number())?, of_followers].concat())
+        });
+        let statuses = statuses.await.map_err(WriteError::from)?;
         values.extend(statuses.into_iter().map(|key| (key, None)));
         Ok(self.write_directory(store, values).await?)
+    }
+
+    /// The edition goes first, so that the record's timestamp is the newest.
+    fn record_entries(&self, dated: DatedSite) -> Result<Values, SiteError> {
+        let (name, number) = (&dated.site.name, dated.site.number());
+        let edition = key_in(EDITIONS, format!("{name}/{number}.{}", self.0.node.me.id));
+        let keys = [edition, key_in(SITES, name)];
+        let json = Bytes::from(dated.encode().map_err(invalid)?);
+        Ok(keys.map(|key| (key, Some(json.clone()))).into())
+    }
+
+    /// Corrects the stored keys after concurrent changes.
+    pub(super) async fn run_write_back(&self) -> Infallible {
+        loop {
+            self.clock().tick(TICK).await;
+            if self.directory().unsettled.is_empty() || self.check_fit().is_err() {
+                continue;
+            }
+            let names = std::mem::take(&mut self.directory().unsettled);
+            for name in names {
+                if self.write_back(&name).await.is_err() {
+                    self.directory().unsettled.insert(name);
+                }
+            }
+        }
+    }
+
+    /// Makes the merged site the record, and deletes the editions of removed sites. The site's terms
+    /// are then newer than those of any hub that lacks a change, and members of 0.5.0 follow too.
+    async fn write_back(&self, name: &str) -> Result<(), SiteError> {
+        let _editing = self.0.editing.lock().await;
+        let (merged, mut values) = {
+            let all = self.directory();
+            let record = key_in(SITES, name);
+            let removed =
+                all.editions(name).filter(|(key, it)| **key != record && all.is_removed(it.site()));
+            (all.misrecorded(name), removed.map(|(key, _)| (key.clone(), None)).collect::<Values>())
+        };
+        if let Some(mut merged) = merged {
+            // With a new timestamp, this would accept a loss that no operator has seen.
+            merged.site.loss_accepted_at = None;
+            let site = merged.site.clone();
+            let lost = self.read(move |hub| hub.describe_lost_change(&site)).await;
+            if lost.map_err(WriteError::from)?.is_none() {
+                values.push((key_in(UNDONE, name), None));
+            }
+            values.extend(self.record_entries(merged)?);
+        }
+        if !values.is_empty() {
+            self.write_directory(self.store(), values).await?;
+        }
+        Ok(())
     }
 
     /// Describes a change to the site that a concurrent one has undone.
@@ -283,8 +409,9 @@ impl Hub {
         site: &SiteRecord,
     ) -> Result<Option<String>, StorageError> {
         let lost = self.store().record_now(&key_in(UNDONE, &site.name))?;
-        let lost = lost.and_then(|it| serde_json::from_slice::<SiteRecord>(&it.body).ok());
-        let changes = lost.map(|lost| lost.changes_from(site)).filter(|it| !it.is_empty());
+        let lost = lost.and_then(Edition::decode);
+        let lost = lost.filter(|lost| !self.directory().is_removed(lost.site()));
+        let changes = lost.map(|lost| lost.undone_in(site)).filter(|it| !it.is_empty());
         Ok(changes.map(|changes| {
             format!(
                 "two members changed this site while they were apart, and these settings were \
@@ -307,11 +434,7 @@ impl Hub {
         }
     }
 
-    async fn write_directory(
-        &self,
-        store: &Store,
-        values: Vec<(Key, Option<Bytes>)>,
-    ) -> Result<(), WriteError> {
+    async fn write_directory(&self, store: &Store, values: Values) -> Result<(), WriteError> {
         store.hub().put_internal(values.clone()).await?;
         // The feed does this too, but maybe only after the operator's next request.
         for (key, _) in &values {
