@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::Child;
 
+use kvs_core::model::{NodeId, SiteNumber};
 use tempfile::TempDir;
 
 use super::command::{Ended, clean, on};
@@ -56,6 +57,12 @@ impl Source {
     pub fn apply_to(&self, node: &Node, prefix: &str, options: &[&str]) -> Ended {
         on(node, &[&["apply", &self.path(""), prefix, "--private"], options].concat())
     }
+}
+
+/// The key under which the follower of `prefix` on `site` stores its status.
+pub fn status_key(site: &Node, prefix: &str) -> String {
+    let id = u128::from_str_radix(&site.id.replace('-', ""), 16).expect("a uuid");
+    format!("{}/{prefix}", SiteNumber::within(NodeId::from_u128(id)).status_folder())
 }
 
 /// Returns `None` if the directory is missing, or is removed meanwhile.

@@ -64,8 +64,8 @@ No other user may own or be able to write to DIR or a directory above it, unless
 version replaces the file, and so does `kvs apply --restore`. A program that rewrites its own
 settings should work on a copy.
 
-On a site, the follower writes its status for `kvs rollout` to the key
-WRITE/.kvs-rollout/SITE/PREFIX, where WRITE is a prefix that the site may write. Run only one
+On a site, the follower writes its status for `kvs rollout` to a folder that no other site can read
+or write. If the follower uses a token, that needs the scope write:.kvs-rollout. Run only one
 follower for each prefix on a site. If a follower stops, the site's health shows a problem, unless
 the follower ran with --once.
 

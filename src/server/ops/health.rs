@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::rollout::latest_reports;
+use super::rollout::{report_folders, reports_in};
 use super::{Caller, Error, Ops, Right};
 use kvs_client::api::manifest::{FollowerReport, HEARTBEAT};
 use kvs_cluster::site::Site;
@@ -84,7 +84,12 @@ impl Ops {
     async fn stored_faults(&self) -> Result<Vec<SiteFault>, StorageError> {
         let (name, id) = (self.node.me.name.clone(), self.node.me.id);
         let read = self.store().blocking(move |store| {
-            let latest = latest_reports(store, &name, id, &store.served_scope())?;
+            let scope = store.served_scope();
+            let folders = report_folders(&name, id, &scope);
+            let (private, public) = folders.split_at(1);
+            // Any client that may write a public folder could hide a failure with a later status.
+            let mut latest = reports_in(store, public, id, &scope)?;
+            latest.extend(reports_in(store, private, id, &scope)?);
             Ok::<_, StorageError>((latest, store.has_lost_data()))
         });
         let (latest, has_lost_data) = read.await?;

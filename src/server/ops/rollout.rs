@@ -1,6 +1,5 @@
-//! Compares a prefix with its manifest, and with the status of each site's follower. It only reads
-//! ordinary keys, whose values cannot be trusted: any client with write permission may have written
-//! them.
+//! Compares a prefix with its manifest, and with the status of each site's follower. The values that
+//! it reads cannot be trusted: any client with write permission may have written them.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -14,14 +13,15 @@ use super::{Caller, Error, Ops, Reserved, StoreReader};
 use kvs_client::api::code::Code;
 use kvs_client::api::manifest::{
     FILES_MAX, FileList, FollowerReport, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
-    ManifestHead, NOTE_BYTES_MAX, PARTS_MAX, is_manifest, list_hash, report_folder, report_keys,
-    short_hash,
+    ManifestHead, NOTE_BYTES_MAX, PARTS_MAX, is_manifest, list_hash, public_report_folders,
+    report_key, short_hash,
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
 use kvs_cluster::site::{Hub, SiteState, SiteView, describe_fault};
 use kvs_core::model::site::covers;
 use kvs_core::model::{
-    Content, Header, Key, NodeId, Prefix, SiteNumber, SiteScope, Timestamp, quoted, shown,
+    Content, Header, Key, NodeId, Prefix, SiteNumber, SiteRecord, SiteScope, Timestamp, quoted,
+    shown,
 };
 use kvs_core::proto::site::SiteFault;
 use kvs_store::StorageError;
@@ -107,9 +107,7 @@ impl RolloutReader<'_> {
         let followers = self.ops.store().blocking(move |store| {
             let mut followers = BTreeMap::<String, usize>::new();
             for site in records {
-                for (prefix, (_, report)) in
-                    latest_reports(store, &site.name, site.id, &site.scope)?
-                {
+                for (prefix, (_, report)) in latest_reports(store, &site)? {
                     if !report.is_overlay
                         && caller.check_read_prefix(&prefix).is_ok()
                         && let Ok(head) = Key::parse(&format!("{prefix}/{MANIFEST_HEAD}"))
@@ -127,19 +125,33 @@ impl RolloutReader<'_> {
     }
 }
 
+/// The site's private folder, and those that its followers use if they or their hub run 0.5.0.
+pub(super) fn report_folders(name: &str, id: NodeId, scope: &SiteScope) -> Vec<Prefix> {
+    let mut folders = vec![SiteNumber::within(id).status_folder()];
+    folders.extend(public_report_folders(name, scope.write().iter().map(Prefix::as_str)));
+    folders
+}
+
 /// Finds a site's latest report on each prefix that it follows.
-pub(super) fn latest_reports(
+fn latest_reports(
     store: &StoreReader,
-    name: &str,
+    site: &SiteRecord,
+) -> Result<BTreeMap<Prefix, (Key, FollowerReport)>, StorageError> {
+    reports_in(store, &report_folders(&site.name, site.id, &site.scope), site.id, &site.scope)
+}
+
+/// Finds the latest report on each prefix that the site `id` has written in these folders.
+pub(super) fn reports_in(
+    store: &StoreReader,
+    folders: &[Prefix],
     id: NodeId,
     scope: &SiteScope,
 ) -> Result<BTreeMap<Prefix, (Key, FollowerReport)>, StorageError> {
     let mut found = Vec::new();
-    for writable in scope.write() {
-        let Ok(folder) = Prefix::parse(&report_folder(name, writable.as_str())) else { continue };
+    for folder in folders {
         let most = found.len() + FOLLOWED_MAX;
-        for key in store.keys_now(&folder, REPORT_KEYS_MAX)? {
-            if found.len() < most && let Ok(prefix) = Prefix::parse(relative(&folder, &key))
+        for key in store.keys_now(folder, REPORT_KEYS_MAX)? {
+            if found.len() < most && let Ok(prefix) = Prefix::parse(relative(folder, &key))
                 && let Some(header) = store.head_now(&key)?.filter(|it| it.origin == id)
                 && let Some(report) = parse::<FollowerReport>(store, &key, &header, NOTE_BYTES_MAX)?
                 // The scope may be the very reason why a follower gets no files.
@@ -155,8 +167,7 @@ pub(super) fn latest_reports(
 
 /// Adds the edits and warnings that a site's followers have reported.
 pub(super) fn with_warnings(store: &StoreReader, site: SiteView) -> Result<SiteView, StorageError> {
-    let record = &site.record;
-    let reports = latest_reports(store, &record.name, record.id, &record.scope)?;
+    let reports = latest_reports(store, &site.record)?;
     let keys = |has: fn(&FollowerReport) -> bool| {
         reports.values().filter(|(_, report)| has(report)).map(|(key, _)| key.clone()).collect()
     };
@@ -258,7 +269,8 @@ fn site_progress(
     site: &SiteView,
 ) -> Result<SiteProgress, StorageError> {
     let record = &site.record;
-    let keys = report_keys(&record.name, record.scope.write().iter().map(Prefix::as_str), prefix);
+    let folders = report_folders(&record.name, record.id, &record.scope);
+    let keys: Vec<_> = folders.iter().filter_map(|folder| report_key(folder, prefix)).collect();
     let mut reports = BTreeMap::new();
     for key in &keys {
         // A hub takes only a site's own records, so nobody else can write with this origin.
@@ -294,12 +306,14 @@ fn site_progress(
                 ("failed", Some(format!("the site reports:\n{error}")))
             }
             Some(_) => {
+                let scope = if key.is_internal() { " without `read:.kvs-rollout`" } else { "" };
                 let key = quoted(key.as_str());
-                ("failed", Some(format!("the reason is in {key}, which this token may not read")))
+                let why = format!("the reason is in {key}, which this token may not read{scope}");
+                ("failed", Some(why))
             }
         },
         earlier => {
-            let mut why = explain_missing_report(site, !keys.is_empty(), earlier.is_some());
+            let mut why = explain_missing_report(site, earlier.is_some());
             if let Some((_, report)) = earlier.filter(|(key, _)| caller.may_read(key)) {
                 match report.error {
                     None => {
@@ -331,15 +345,12 @@ fn site_progress(
 }
 
 /// Says why a site has not reported on the current manifest.
-fn explain_missing_report(site: &SiteView, can_report: bool, has_reported: bool) -> String {
+fn explain_missing_report(site: &SiteView, has_reported: bool) -> String {
     // The other problems can name keys that the caller may not know of.
     if let Some(fault) = site.faults.iter().flatten().find(|it| it.is_of_disk()) {
         return describe_fault(&site.record.name, fault);
     }
     let why = match site.state {
-        _ if !can_report => {
-            "it has nowhere to report; give it a prefix outside this one with `kvs site set --write`"
-        }
         _ if site.error.is_some() => "it has an error, which `kvs site list` shows",
         SiteState::Never => "it has never connected",
         SiteState::Away => "it is not connected",

@@ -272,6 +272,9 @@ async fn status(node: &Handles) -> Cluster {
 }
 
 fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster {
+    /// The first protocol whose members read followers' statuses from a site's private folder.
+    const PRIVATE_STATUSES_PROTOCOL: u32 = 14;
+
     for member in cluster.members.iter_mut().chain([&mut cluster.node.member]) {
         // A site listens on neither.
         member.gossip.clear();
@@ -287,6 +290,7 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
             name: node.me.name.clone(),
             read: texts(scope.read()),
             write: texts(scope.write()),
+            private_statuses: uplink.protocol.is_none_or(|it| it >= PRIVATE_STATUSES_PROTOCOL),
             connected: uplink.is_connected,
             hub: uplink.hub,
             address: uplink.address.map(|address| address.to_string()),

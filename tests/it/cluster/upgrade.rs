@@ -225,7 +225,11 @@ fn command(build: &OsString, node: &Node, arguments: &[&str]) -> Ended {
 }
 
 /// Uses each member with the command line of each build.
-async fn operate(members: &[Node], builds: &[OsString], source: &Source, follower: &Follower) {
+async fn operate(nodes: &[Node], builds: &[OsString], source: &Source, follower: &Follower) {
+    let members = &nodes[..SHOP];
+    let is_new = |node: &Node| node.place.binary == binary();
+    // A member of 0.5.0 does not find the statuses that an upgraded site sends to an upgraded hub.
+    let may_be_private = is_new(&nodes[SHOP]) && members.iter().any(is_new);
     for (member, build) in members.iter().flat_map(|it| builds.iter().map(move |build| (it, build)))
     {
         let label = uuid::Uuid::now_v7().to_string();
@@ -244,7 +248,8 @@ async fn operate(members: &[Node], builds: &[OsString], source: &Source, followe
         follower.has(&source.files()).await;
         eventually(SOON, "the office sees the rollout", async || {
             let shown = run(&["rollout", "app"]).text();
-            ensure(shown.contains(&format!("1 runs {label}")), || shown)
+            let is_excused = may_be_private && !is_new(member);
+            ensure(is_excused || shown.contains(&format!("1 runs {label}")), || shown)
         })
         .await;
         let van = &label[label.len() - 12..];
@@ -312,7 +317,7 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
             member.sees_all_vote().await;
         }
         use_neighbours(&nodes, step).await;
-        operate(&nodes[..SHOP], builds, &source, &follower).await;
+        operate(&nodes, builds, &source, &follower).await;
     }
     let_work(&rounds).await;
     for load in &mut loads {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::support::client::noise;
 use crate::support::command::on;
-use crate::support::fleet::{Follower, Source};
+use crate::support::fleet::{Follower, Source, status_key};
 use crate::support::node::copy_directory;
 use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
@@ -76,7 +76,8 @@ async fn a_follower_that_fails_or_dies_shows_everywhere() {
     }
     shows(&hub, "a-well", "good", "").await;
     let text = on(&hub, &["rollout", "app"]).failed(1, &["failed on 2 sites"]).text();
-    assert!(text.contains("kvs del dead/.kvs-rollout/dead/app"), "{text}");
+    let status = status_key(&shops[1].0, "app");
+    assert!(text.contains(&format!("kvs del {status}")), "{text}");
     let listed = on(&hub, &["site", "list"]).expect(0).text();
     assert!(listed.lines().last().unwrap().starts_with("a-well"), "{listed}");
 
@@ -88,7 +89,7 @@ async fn a_follower_that_fails_or_dies_shows_everywhere() {
     site::settled(&dead).await;
     assert_ne!(hub.client.get("/sites/dead").await.json()["health"], "good");
 
-    on(&hub, &["del", "dead/.kvs-rollout/dead/app"]).expect(0);
+    on(&hub, &["del", &status]).expect(0);
     shows(&hub, "dead", "good", "").await;
 }
 
@@ -127,9 +128,10 @@ async fn an_edit_is_a_warning_until_a_new_version_or_a_request_undoes_it() {
     assert!(!apply(&[]).contains("failing"));
     shop.write("out/current/conf", "mine");
     shop.write("out/current/added", "mine");
-    shows(&hub, "shop", "warning", "`kvs get shop/.kvs-rollout/shop/app` names it").await;
+    let status = status_key(&site, "app");
+    shows(&hub, "shop", "warning", &format!("`kvs get {status}` names it")).await;
     // Older releases only look at the error.
-    let report = hub.client.get("/kv/shop/.kvs-rollout/shop/app").await.json();
+    let report = hub.client.get(&format!("/kv/{status}")).await.json();
     assert_eq!((&report["edited"], &report["error"]), (&json!("conf"), &Value::Null));
     assert!(apply(&[]).contains("nothing differs"));
 
@@ -174,10 +176,10 @@ async fn a_follower_that_gets_no_files_says_why() {
     let _followers =
         cases.map(|(it, _)| Follower::of_prefix(&site, it, site.place.dir.join(it), &[]));
     for (prefix, words) in cases {
+        let status = status_key(&site, prefix);
         eventually(SOON, words, async || {
             let site = hub.client.get("/sites/shop").await.text();
-            let report =
-                hub.client.get(&format!("/kv/shop/.kvs-rollout/shop/{prefix}")).await.text();
+            let report = hub.client.get(&format!("/kv/{status}")).await.text();
             let is_shown =
                 site.contains(&format!("{prefix}/ has failed")) && report.contains(words);
             ensure(is_shown, || site + &report)

@@ -7,4 +7,5 @@ mod health;
 mod overlay;
 mod rollout;
 mod sentinel;
+mod statuses;
 mod tills;

@@ -8,7 +8,7 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::support::client::{noise, trusting};
 use crate::support::command::{Ended, kvs, on};
-use crate::support::fleet::{Follower, Source};
+use crate::support::fleet::{Follower, Source, status_key};
 use crate::support::relay::{Link, Relay};
 use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
@@ -33,7 +33,8 @@ async fn only_a_sites_own_report_on_this_very_apply_counts() {
     };
 
     follow(&one, "true").await;
-    let report = one.client.get("/kv/shared/.kvs-rollout/one/app").await.expect(200).text();
+    let report =
+        one.client.get(&format!("/kv/{}", status_key(&one, "app"))).await.expect(200).text();
     one.client.put_json("/kv/shared/.kvs-rollout/two/app", report).await.expect(201);
     one.client.sync().await;
     let text = rollout(&["--wait", "300ms"]).expect(1).text();

@@ -245,7 +245,7 @@ impl Audit {
     /// Checks that the record's origin may write it, and that this node may hold it.
     fn check_rights(&self, commit: &Commit, key: &Key, new: &Header) -> Verdict {
         let may = |id: NodeId, right: fn(&SiteScope, &Key) -> bool| {
-            SiteNumber::of_report(key) == SiteNumber::of_node(id)
+            SiteNumber::within(id).lost_prefix().covers(key)
                 || self.granted[&id].iter().any(|scope| right(scope, key))
         };
         let site = SiteNumber::of_node(new.origin);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use axum::body::Body;
 use axum::http::Request;
 use kvs_cluster::site::{Health, SiteChange};
-use kvs_core::model::{ContentType, Key};
+use kvs_core::model::{ContentType, Key, SiteNumber};
 use kvs_store::{Change, Lifetime, StorageError, Write};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -69,7 +69,8 @@ fn report(fleet: &mut Fleet, slot: usize, error: &str) {
     let manifest = uuid::Uuid::nil();
     let text =
         format!(r#"{{"manifest":"{manifest}","label":"","error":{error},"has_heartbeat":true}}"#);
-    put(fleet, slot, &format!("shop/.kvs-rollout/s{slot}/config"), text);
+    let folder = SiteNumber::within(fleet.installs[&slot].join.id).status_folder();
+    put(fleet, slot, &format!("{folder}/config"), text);
 }
 
 fn send_heartbeat(fleet: &mut Fleet, slot: usize) {

@@ -17,6 +17,7 @@ use kvs_core::model::{Key, Prefix};
 /// Has the head and the numbered parts. Like the files' names, it is relative to the prefix.
 pub const MANIFEST_FOLDER: &str = ".kvs-manifest";
 pub const MANIFEST_HEAD: &str = ".kvs-manifest/head";
+/// What a token's scopes call the followers' statuses. It is also part of their public keys.
 pub const REPORT_FOLDER: &str = ".kvs-rollout";
 /// The limit on a label or an author.
 pub const NAME_CHARS_MAX: usize = 100;
@@ -157,24 +158,20 @@ pub fn is_head(key: &Key) -> bool {
     key.as_str().strip_suffix(MANIFEST_HEAD).is_some_and(|it| it.is_empty() || it.ends_with('/'))
 }
 
-/// The folder for a site's reports, inside a prefix that it may write.
-#[must_use]
-pub fn report_folder(site: &str, writable: &str) -> String {
-    format!("{writable}/{REPORT_FOLDER}/{site}").trim_start_matches('/').to_owned()
-}
-
-/// The keys at which a site can report on `prefix`. A prefix that looks like its own comes first,
-/// because a shared one would send the report to other sites too.
-pub fn report_keys<'a>(
+/// The folders in which a site's followers report to members of 0.5.0. They are inside the prefixes
+/// that the site may write, so other sites may be able to read and write them.
+pub fn public_report_folders<'a>(
     site: &str,
     writable: impl Iterator<Item = &'a str>,
-    prefix: &Prefix,
-) -> Vec<Key> {
-    let mut writable: Vec<_> = writable.collect();
-    writable.sort_by_key(|it| std::cmp::Reverse((it.contains(site), it.matches('/').count())));
-    let keys =
-        writable.iter().flat_map(|it| Key::parse(&format!("{}/{prefix}", report_folder(site, it))));
-    keys.filter(|key| !key.is_strong() && !prefix.covers(key)).collect()
+) -> Vec<Prefix> {
+    let folder = |it| Prefix::parse(format!("{it}/{REPORT_FOLDER}/{site}").trim_start_matches('/'));
+    writable.flat_map(folder).filter(|it| !it.is_strong()).collect()
+}
+
+/// The key in `folder` for the report on `prefix`, unless it would be too long or count as drift.
+#[must_use]
+pub fn report_key(folder: &Prefix, prefix: &Prefix) -> Option<Key> {
+    Key::parse(&format!("{folder}/{prefix}")).ok().filter(|key| !prefix.covers(key))
 }
 
 #[cfg(test)]

@@ -154,6 +154,7 @@ impl Connection {
         let uplink = &mut state.uplink;
         uplink.hub = Some(name);
         uplink.hub_id = Some(*id);
+        uplink.protocol = Some(*protocol);
         uplink.address = Some(address.clone());
         uplink.last_contact_at = Some(site.clock().now());
         uplink.has_wrong_clock = false;

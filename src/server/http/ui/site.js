@@ -18,8 +18,7 @@ import {
 import { count, name, sentence, size, time, visible } from './format.js';
 
 const POLL_MS = 2000;
-/** A site looks at no more reports in one folder, and at no larger ones. */
-const REPORTS_MAX = 16;
+/** A node reads no larger status. */
 const REPORT_BYTES_MAX = 4096;
 const MIB = 1 << 20;
 /** @type {Record<Api.Site['state'], [Tone, string]>} */
@@ -130,17 +129,17 @@ export function sitePane(place, siteName, signal) {
  */
 async function reported(site, signal) {
   const errors = [];
-  for (const writable of site.write) {
-    const folder = `${writable}/.kvs-rollout/${site.name}`.replace(/^\//, '');
-    const { items } = await getJson(path('scan', folder, { limit: REPORTS_MAX }), signal);
-    for (const item of items) {
-      if (item.deleted || item.origin !== site.id || item.size > REPORT_BYTES_MAX) continue;
-      const response = await request(path('kv', item.key), { signal });
-      const error = (await response.json().catch(() => null))?.error;
-      if (typeof error !== 'string') continue;
-      const text = `${item.key.slice(folder.length + 1)}/: ${error}`;
-      errors.push(h('pre', { class: 'value', tabindex: 0 }, visible(text, '\n')));
+  for (const key of site.failed_statuses) {
+    const response = await request(path('kv', key), { signal }).catch(() => null);
+    if (!response) continue;
+    const bytes = Number(response.headers.get('content-length') ?? Infinity);
+    if (response.headers.get('kvs-origin') !== site.id || bytes > REPORT_BYTES_MAX) {
+      await response.body?.cancel();
+      continue;
     }
+    const error = (await response.json().catch(() => null))?.error;
+    if (typeof error !== 'string') continue;
+    errors.push(h('pre', { class: 'value', tabindex: 0 }, visible(`${key}: ${error}`, '\n')));
   }
   return errors.length > 0 && [h('h2', {}, 'The site reports'), errors];
 }

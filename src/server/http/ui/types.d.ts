@@ -212,5 +212,6 @@ declare namespace Api {
         software?: string;
         health: Health;
         problems: string[];
+        failed_statuses: string[];
     }
 }

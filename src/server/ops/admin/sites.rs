@@ -9,7 +9,7 @@ use kvs_client::api::sites::{SiteBody, SiteStatus};
 use kvs_cluster::site::{Health, Hub, SiteChange, SiteError, SiteState, SiteView};
 use kvs_core::model::site::SiteKey;
 use kvs_core::model::{Member, Timestamp};
-use kvs_core::proto::site::Join;
+use kvs_core::proto::site::{Join, SiteFault};
 
 /// The most sites that an error names.
 const NAMED_MAX: usize = 20;
@@ -142,6 +142,8 @@ pub(in crate::ops) fn explain(error: SiteError, name: &str) -> Error {
 fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
     let health = view.health();
     let problems: Vec<_> = view.problems().into_iter().map(|(_, text)| text).collect();
+    let failed = view.faults.iter().flatten().filter_map(SiteFault::report);
+    let failed_statuses = failed.map(ToString::to_string).collect();
     let record = view.record;
     let state = match view.state {
         SiteState::Connected => "connected",
@@ -169,6 +171,7 @@ fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
         health: health.name().to_owned(),
         error: problems.first().filter(|_| health == Health::Failing).cloned(),
         problems,
+        failed_statuses,
         join_prefix: None,
     }
 }

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use super::access::{Bounds, Caller, Claims, ClientConnection, Rights};
 use super::error::{Error, Extra};
 use crate::ops::Ops;
-use kvs_core::model::SiteRecord;
+use kvs_core::model::{SiteNumber, SiteRecord};
 use kvs_store::audit::{Author, RejectedAccess};
 
 /// Longer paths are truncated in the audit log.
@@ -45,7 +45,8 @@ impl<'a> Authenticator<'a> {
             // In this order, a site that has finished syncing is certain to have its scope.
             let syncing = self.ops.check_serving().err();
             let scope = self.ops.store().served_scope();
-            caller.bounds = Some(Arc::new(Bounds::Own { scope, syncing }));
+            let number = SiteNumber::within(self.ops.node.me.id);
+            caller.bounds = Some(Arc::new(Bounds::Own { number, scope, syncing }));
         }
         Ok(self.with_author(caller, author))
     }

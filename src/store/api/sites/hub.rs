@@ -17,7 +17,7 @@ use crate::sites::on_hub::{check_site_clock, merge_offer, site_timestamp_max};
 use crate::state::quota::charge_for;
 use crate::state::{OverQuota, Usage};
 use crate::types::WriteError;
-use kvs_core::model::site::{KeyRange, below};
+use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Header, Key, Share, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::site::{Difference, HeldRecord, Offer, PART_BYTES, PushResult, Removal};
@@ -28,7 +28,7 @@ impl HubSide<'_> {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn lost_writes(self, site: SiteNumber) -> Result<u64, StorageError> {
-        let range = below(site.lost_prefix().as_str());
+        let range = site.reports();
         Ok(self.store.sums(&range.start, Some(&range.end))?.live.count)
     }
 

@@ -100,7 +100,9 @@ impl SiteReports {
             rest.start = [place.as_bytes(), &[0]].concat().into();
             if let Some(site) = SiteNumber::of_report(&place) {
                 self.sites.entry(site).or_default();
-                rest.start = below(site.lost_prefix().as_str()).end;
+                rest.start = site.reports().end;
+            } else if let Some((site, _)) = SiteNumber::of_status(&place) {
+                rest.start = site.reports().start;
             }
         }
         let sites: Vec<_> = self.sites.keys().copied().collect();
@@ -118,7 +120,7 @@ impl SiteReports {
         site: SiteNumber,
         share: usize,
     ) -> Result<(), StorageError> {
-        let range = below(site.lost_prefix().as_str());
+        let range = site.reports();
         let state = (store.sessions().sum(&range.start, Some(&range.end))?, share);
         let examined = self.sites.entry(site).or_default();
         if examined.state == state {

@@ -1,5 +1,6 @@
 //! A caller's right to one key. [`Caller::right`] decides it for every read and every write.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use super::Caller;
@@ -7,7 +8,8 @@ use super::scope::{TokenScope, escaped};
 use crate::ops::consul::{RESERVED, is_reserved};
 use crate::ops::shared::error::Error;
 use kvs_client::api::code::Code;
-use kvs_core::model::{Condition, Expected, Key, Tags};
+use kvs_client::api::manifest::REPORT_FOLDER;
+use kvs_core::model::{Condition, Expected, Key, SiteNumber, Tags};
 use kvs_store::{Change, Operation, Txn, Write};
 
 const INTERNAL: Error =
@@ -52,7 +54,7 @@ impl Caller {
     }
 
     fn right_by_prefix(&self, key: &Key) -> Right {
-        if key.is_internal() {
+        if key.is_internal() && SiteNumber::of_status(key).is_none() {
             Right::NONE
         } else if is_reserved(key) && !self.is_node {
             Right::READ
@@ -62,6 +64,7 @@ impl Caller {
     }
 
     fn right_by_token(&self, key: &Key) -> Right {
+        let key = &*name_in_scopes(key);
         let open = [
             (self.may_do_anything, Right::ALL),
             (self.anyone_may_read, Right::READ),
@@ -110,7 +113,8 @@ impl Caller {
             Right::SWAP => "cas",
             _ => "write",
         };
-        let mut error = self.missing_scope_error(format!("{kind}:{}", escaped(key.as_str())));
+        let name = name_in_scopes(key);
+        let mut error = self.missing_scope_error(format!("{kind}:{}", escaped(name.as_str())));
         if needed == Right::WRITE && granted.includes(Right::SWAP) {
             error.detail += ", so each write must expect a specific version or an absent key \
                              (`If-Match`, `If-None-Match: *`, a `compare`; `--if-uuid`, \
@@ -171,6 +175,14 @@ impl Caller {
         }
         self.check(key, Right::READ)
     }
+}
+
+/// A token's scopes name the status of a follower of `app` as `.kvs-rollout/app`. Its real key has
+/// the site's number, which nobody knows in advance.
+fn name_in_scopes(key: &Key) -> Cow<'_, Key> {
+    SiteNumber::of_status(key)
+        .and_then(|(_, prefix)| Key::parse(&format!("{REPORT_FOLDER}/{prefix}")).ok())
+        .map_or(Cow::Borrowed(key), Cow::Owned)
 }
 
 fn right_to_write(is_swap: bool) -> Right {

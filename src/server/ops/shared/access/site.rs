@@ -12,7 +12,7 @@ use super::{AccessControl, Caller, Claims, Right};
 use crate::ops::shared::error::Error;
 use crate::ops::shared::forwarded::ForwardedRequest;
 use kvs_client::api::code::Code;
-use kvs_core::model::{Key, Prefix, SiteRecord, SiteScope, TextPrefix, quoted};
+use kvs_core::model::{Key, Prefix, SiteNumber, SiteRecord, SiteScope, TextPrefix, quoted};
 
 /// A session is rewritten with each renewal, and its owner's name is part of it.
 const NAME_BYTES_MAX: usize = 1024;
@@ -20,6 +20,7 @@ const NAME_BYTES_MAX: usize = 1024;
 pub(in crate::ops) enum Bounds {
     /// This node is the site.
     Own {
+        number: SiteNumber,
         scope: Arc<SiteScope>,
         /// Why the site is still syncing, in which case it may not know its scope yet.
         syncing: Option<Error>,
@@ -57,6 +58,11 @@ impl Bounds {
     pub(super) fn right(&self, key: &Key) -> Right {
         match self {
             Self::Forwarded(_) if !key.is_strong() => Right::NONE,
+            Self::Own { number, syncing: None, .. }
+                if SiteNumber::of_status(key).is_some_and(|(site, _)| site == *number) =>
+            {
+                Right::ALL
+            }
             _ if self.scope().writes(key) => Right::ALL,
             _ if self.scope().reads(key) => Right::READ,
             _ => Right::NONE,
