@@ -16,6 +16,7 @@ mod restarts;
 mod revocations;
 mod sessions;
 mod shutdown;
+mod site_changes;
 mod sites;
 mod strong;
 mod superseded;

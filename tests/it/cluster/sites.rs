@@ -157,28 +157,6 @@ async fn writes_outside_a_new_scope_wait_until_they_are_allowed_again() {
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn a_change_that_another_member_undoes_is_reported() {
-    let mut cluster = Testbed::clustered().cluster(2).await;
-    site::add(&cluster.nodes[0], "van", &["--write", "van", "--write", "safe"]);
-    until(&cluster.nodes[1], "/sites/van", |it| it["name"] == "van").await;
-    cluster.nodes[1].stop().await;
-    on(&cluster.nodes[0], &["site", "set", "van", "--write", "van"]).expect(0);
-    on(&cluster.nodes[0], &["site", "rekey", "van"]).expect(0);
-    cluster.nodes[0].stop().await;
-    cluster.replace(1, Node::restart).await;
-    on(&cluster.nodes[1], &["site", "set", "van", "--quota", "1GiB"])
-        .failed(0, &["n1 is not connected", "undoes"]);
-    cluster.replace(0, Node::restart).await;
-    for node in &cluster.nodes {
-        until(node, "/sites/van", |it| says(&it["error"], "a new join string, write [`van`]"))
-            .await;
-    }
-    on(&cluster.nodes[1], &["site", "rekey", "van"]).expect(0);
-    until(&cluster.nodes[0], "/sites/van", |it| it["error"].is_null()).await;
-}
-
-#[tokio::test]
-#[ignore = "slow"]
 async fn a_report_outside_the_scope_can_be_dismissed_but_not_restored() {
     let hub = Testbed::clustered().node("n1", &[]).await;
     let (van, link) = van_of(&hub, &["--write", "van"]).await;

@@ -463,6 +463,10 @@ pub struct OwnSite {
     pub read: Vec<String>,
     /// The prefixes that it may write.
     pub write: Vec<String>,
+    /// Whether its followers store their statuses in its private folder. They do not if its hub
+    /// runs 0.5.0 or older.
+    #[serde(default)]
+    pub private_statuses: bool,
     pub connected: bool,
     /// The name of its current or latest hub.
     pub hub: Option<String>,

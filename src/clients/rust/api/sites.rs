@@ -89,6 +89,9 @@ pub struct SiteStatus {
     /// What needs attention, worst first, as of its last contact. Being away is not a problem.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// The keys with the statuses of its followers that have failed or stopped.
+    #[serde(default)]
+    pub failed_statuses: Vec<String>,
     /// The first problem, if it is `failing`.
     pub error: Option<String>,
     /// Only returned by `PUT`. To get the join string, append the 32-byte seed of the private key

@@ -1,7 +1,7 @@
 //! A member as the *hub* of *sites*, the untrusted nodes that replicate only some prefixes. It
 //! admits them, answers their requests and pushes new writes to them.
 //!
-//! - `directory` stores which sites exist.
+//! - `directory` stores which sites exist, and `editions` merges concurrent changes to one.
 //! - `admission` keeps out a second machine, and the sites that a restore has closed.
 //! - `status` stores what the members know about each site, and `health` finds problems in it.
 //! - `connection` serves one site, with its `requests` and its `push_queue`.
@@ -11,6 +11,7 @@
 mod admission;
 mod connection;
 mod directory;
+mod editions;
 mod health;
 mod holds;
 mod push_queue;
@@ -404,6 +405,7 @@ impl HubRunner {
             never = hub.watch_connections() => match never {},
             never = hub.run_status_writer() => match never {},
             never = hub.run_hold_rounds() => match never {},
+            never = hub.run_write_back() => match never {},
             () = accept => {}
             () = note_denials => {}
         }

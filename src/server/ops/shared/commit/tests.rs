@@ -3,7 +3,7 @@
 use super::*;
 use crate::http::tests::rig;
 use crate::ops::shared::access::Bounds;
-use kvs_core::model::{Condition, Expected, SiteScope};
+use kvs_core::model::{Condition, Expected, SiteNumber, SiteScope};
 use kvs_store::testing::{expecting, key, put};
 use kvs_store::{Change, Operation, Txn};
 
@@ -72,6 +72,7 @@ async fn every_kind_of_write_is_checked_here() {
     }
     let mut on_site = Caller::with_scope("read: write:");
     let scope = SiteScope::new(vec![Prefix::all()], Vec::new()).unwrap().into();
-    on_site.bounds = Some(Bounds::Own { scope, syncing: None }.into());
+    let number = SiteNumber::new(1).unwrap();
+    on_site.bounds = Some(Bounds::Own { number, scope, syncing: None }.into());
     assert_eq!(passing(&on_site).await, all[..0]);
 }
