@@ -15,10 +15,8 @@ use super::{Caller, Ops, Seen};
 use kvs_client::api::code::Code;
 use kvs_core::model::NodeId;
 
-/// For this long, a request counts again after every confirmation. After that it only polls, because
-/// many requests wait while a member is down, and every push to the others would wake them all.
-const PROMPT: Duration = Duration::from_millis(100);
-const POLL: Duration = Duration::from_millis(50);
+/// On most links, a hub has answered a site's push by this time, and no session is needed.
+const PUSH_WAIT: Duration = Duration::from_millis(250);
 
 impl Ops {
     /// Waits until `min` nodes have all the writes, or their successors, and returns how many do.
@@ -41,15 +39,19 @@ impl Ops {
         let mut copies = self.count_copies(writes);
         if copies < min {
             let _place = self.reserve_wait(caller, 0)?;
+            let enough = || Some(self.count_copies(writes)).filter(|copies| *copies >= min);
             let sessions = async {
                 match &self.node.site {
-                    Some(site) if self.has_seen(writes) => site.keep_syncing().await,
+                    Some(site) if self.has_seen(writes) => {
+                        sleep(PUSH_WAIT).await;
+                        site.keep_syncing(writes.runs(), || enough().is_some()).await
+                    }
                     _ => pending().await,
                 }
             };
             let counted = tokio::select! {
                 biased;
-                counted = timeout(wait, self.until_copied(writes, min)) => counted,
+                counted = timeout(wait, self.await_progress(enough)) => counted,
                 why = self.await_abort(caller) => return Err(why),
                 never = sessions => match never {},
             };
@@ -68,26 +70,6 @@ impl Ops {
             return Err(Error::bad(format!("ask for no more copies than {most}; {why}")));
         }
         Ok(())
-    }
-
-    async fn until_copied(&self, writes: &Seen, min: usize) -> usize {
-        let began = self.clock().instant();
-        loop {
-            // This comes before the count, so that it misses no confirmation.
-            let confirmation = match &self.node.site {
-                Some(site) => site.next_confirmation(),
-                None => self.store().next_confirmation(),
-            };
-            let copies = self.count_copies(writes);
-            if copies >= min {
-                return copies;
-            }
-            if self.clock().instant() - began < PROMPT {
-                let _ = timeout(PROMPT, confirmation).await;
-            } else {
-                sleep(POLL).await;
-            }
-        }
     }
 
     fn count_copies(&self, writes: &Seen) -> usize {

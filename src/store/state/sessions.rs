@@ -34,8 +34,8 @@ impl UnionLimits {
 pub(crate) struct SyncState {
     /// Which of this node's writes each peer is known to have seen.
     pub seen_by_peer: Mutex<BTreeMap<NodeId, CausalContext>>,
-    /// Notified whenever a peer confirms writes.
-    pub confirmed: Notify,
+    /// See [`Store::next_progress`](crate::Store::next_progress).
+    pub progress: Notify,
     pub is_bootstrapped: AtomicBool,
     pub must_sync: AtomicBool,
     /// The limits of the sessions that are open.
@@ -47,7 +47,7 @@ impl SyncState {
         let has_served = meta::get::<()>(engine, meta::BOOTSTRAPPED)?.is_some();
         Ok(Self {
             seen_by_peer: Mutex::default(),
-            confirmed: Notify::new(),
+            progress: Notify::new(),
             is_bootstrapped: has_served.into(),
             must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
             open: Mutex::default(),

@@ -284,6 +284,9 @@ impl Writer {
         shared.saved_tree.lock().publish(&mut batch.spans);
         shared.feed.broadcast(batch.feed);
         drop(root);
+        if !batch.seen.is_empty() {
+            shared.sync.progress.notify_waiters();
+        }
         self.respond(None);
         let updated = tree.apply(shared.engine.as_ref(), &batch.deltas);
         drop(tree);

@@ -4,10 +4,12 @@
 //! the hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its
 //! own, and they share the link equally, so a new write never waits for a backlog. The `pacer`
 //! decides whether the hub is alive, and when a sync session is due. Each session begins with the
-//! `outbox`. `copies` remembers which writes the hub has stored.
+//! `outbox`. `copies` remembers which writes the hub has stored, and `demand` limits the sessions that
+//! waiting clients cause.
 
 mod connection;
 mod copies;
+mod demand;
 mod outbox;
 mod pacer;
 mod push;
@@ -22,19 +24,20 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::{try_join_all, try_join5};
 use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{HANDOVER_POLL, LinkError, send};
 use crate::lanes::Lane;
-use crate::pacing::Backoff;
 use crate::peer::{HubDialer, Stream, StreamKind};
 use connection::{Connection, Downloads};
+use demand::{Demand, Token, token_of};
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{HubAddress, Key, NodeId, Timestamp};
-use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::element::ShortId;
 use kvs_core::proto::site::{FAULTS_MAX, HEALTH_PROTOCOL, Join, SiteFault, SiteRequest, Terms};
 use kvs_runtime::clock::Clock;
@@ -44,9 +47,6 @@ use kvs_store::Store;
 use push::Backlog;
 use search::{Greeting, Search};
 
-/// The bounds on the pause between the sessions that one `Kvs-Seen` asks for.
-const SEEN_PAUSE_MIN: Duration = Duration::from_millis(20);
-const SEEN_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// How long to wait for the hub's reason after it has closed a stream, besides a round trip.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
@@ -111,8 +111,8 @@ struct Shared {
     /// `None` until the node has looked.
     faults: watch::Sender<Option<Vec<SiteFault>>>,
     state: Mutex<State>,
-    /// Notified whenever the hub confirms writes.
-    confirmations: Notify,
+    /// See [`Site::next_progress`].
+    progress: Notify,
 }
 
 #[derive(Default)]
@@ -124,8 +124,8 @@ struct State {
     moves_until: Option<Instant>,
     /// The hub's tag for the revocations that this process has received.
     revocations: ShortId,
-    /// Other nodes' writes that clients are waiting for, and those that the site is known to show.
-    awaited: Vec<Run>,
+    demand: Demand,
+    /// Other nodes' writes that the site is known to show.
     synced_dots: CausalContext,
     /// The site's own writes that the current or last hub has stored.
     confirmed: CausalContext,
@@ -157,9 +157,8 @@ impl Site {
         let process = node.clock.actor(node.clock.instant());
         node.metrics.syncing.set(i64::from(*node.syncing.borrow()));
         let faults = watch::Sender::default();
-        let (state, confirmations) = (state.into(), Notify::new());
-        let site =
-            Self(Arc::new(Shared { node, join_hash, process, faults, state, confirmations }));
+        let (state, progress) = (state.into(), Notify::new());
+        let site = Self(Arc::new(Shared { node, join_hash, process, faults, state, progress }));
         (site.clone(), SiteRunner(site))
     }
 
@@ -200,16 +199,40 @@ impl Site {
         })
     }
 
-    /// Waits until the hub has seen these writes and a later session has ended.
-    pub async fn await_seen(&self, runs: &[Run]) {
-        let (mut pause, mut backoff) = (Duration::ZERO, Backoff::default());
-        while !self.has_seen(runs) {
-            sleep(pause).await;
-            pause = backoff.next(SEEN_PAUSE_MIN, SEEN_PAUSE_MAX);
-            self.state().awaited.extend(runs);
-            self.state().awaited.truncate(SITE_RUNS_MAX);
-            let _ = self.sync().await;
+    /// Keeps asking for sessions on behalf of a client that waits for these writes. Only a session
+    /// shows that the site has another node's write, or confirms one that was replaced before it left.
+    /// `has_succeeded` is asked when the future is dropped.
+    pub async fn keep_syncing(&self, runs: &[Run], has_succeeded: impl Fn() -> bool) -> Infallible {
+        struct Waiting<'a, F: Fn() -> bool>(&'a Site, Token, F);
+
+        impl<F: Fn() -> bool> Drop for Waiting<'_, F> {
+            fn drop(&mut self) {
+                let has_succeeded = self.2();
+                self.0.state().demand.end_wait(&self.1, has_succeeded);
+            }
         }
+
+        let token = token_of(runs);
+        self.state().demand.begin_wait(&token);
+        let waiting = Waiting(self, token, has_succeeded);
+        loop {
+            let progress = self.next_progress();
+            // A new connection begins with a session anyway.
+            if self.connection().is_err() {
+                progress.await;
+                continue;
+            }
+            let paid = self.state().demand.pay(&waiting.1, self.clock().instant());
+            match paid {
+                Ok(()) => drop(self.sync().await),
+                Err(due) => sleep_until(due).await,
+            }
+        }
+    }
+
+    /// Completes when, after this call, the hub confirms writes or the site is known to show more.
+    pub fn next_progress(&self) -> Notified<'_> {
+        self.0.progress.notified()
     }
 
     /// Opens a stream for a request that the hub runs.

@@ -76,7 +76,7 @@ impl Session<'_> {
         let unsent = store.sessions().context();
         let gaps = self.begin(is_retry || !unsent.is_empty()).await?;
         // Only what the hub has seen before the comparison is sure to be here after it.
-        let awaited = std::mem::take(&mut site.state().awaited);
+        let awaited = site.state().demand.begin_session(site.clock().instant());
         let seen = self.ask_seen(awaited).await?;
         self.compare_all().await?;
         // A record can move from the first queue to a lane, so the order matters.
@@ -203,6 +203,7 @@ impl Session<'_> {
             *synced_dots = CausalContext::default();
         }
         synced_dots.unite(&seen);
+        site.0.progress.notify_waiters();
         Ok(())
     }
 

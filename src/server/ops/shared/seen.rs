@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use tokio::sync::futures::Notified;
 
 use super::access::Caller;
 use super::commit::StoreReader;
@@ -18,6 +19,7 @@ use kvs_client::api::code::Code;
 use kvs_core::model::Dot;
 use kvs_core::proto::context::Run;
 use kvs_core::proto::wire;
+use kvs_runtime::clock::Clock;
 
 /// The most tokens in one request.
 const TOKENS_MAX: usize = 16;
@@ -25,10 +27,10 @@ const TOKENS_MAX: usize = 16;
 const RUNS_MAX: usize = 16;
 const TOKEN_BYTES_MAX: usize = 1024;
 pub(in crate::ops) const DEFAULT_WAIT: Duration = Duration::from_secs(5);
-/// The context changes with every commit, which would wake every waiter. So they poll it, and each
-/// pause is half as long again as the one before.
-const POLL_MIN: Duration = Duration::from_millis(1);
-const POLL_MAX: Duration = Duration::from_millis(100);
+/// A busy node makes progress with every commit, which would wake every waiter. So a request that
+/// has waited for longer than this rests after each check, for an eighth of its wait so far.
+const PROMPT: Duration = Duration::from_millis(20);
+const REST_MAX: Duration = Duration::from_secs(1);
 
 /// Some writes, as an opaque token.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +77,7 @@ impl Seen {
         for (count, token) in tokens.enumerate() {
             let bytes = URL_SAFE_NO_PAD.decode(token).ok().filter(|it| it.len() <= TOKEN_BYTES_MAX);
             match bytes.and_then(|bytes| wire::decode::<Vec<(Dot, u64)>>(&bytes).ok()) {
-                Some(runs) if count < TOKENS_MAX => all.extend(runs),
+                Some(runs) if count < TOKENS_MAX && runs.len() <= RUNS_MAX => all.extend(runs),
                 _ => {
                     return Err(Error::bad(format!(
                         "`Kvs-Seen` must list up to {TOKENS_MAX} tokens from the `Kvs-Seen` headers \
@@ -107,6 +109,15 @@ impl Ops {
         seen.0.iter().all(|run| context.covers(*run))
     }
 
+    /// Repeats `check` until it succeeds, whenever this node or its peers may have more writes.
+    pub(in crate::ops) async fn await_progress<T>(&self, check: impl Fn() -> Option<T>) -> T {
+        let next = || match &self.node.site {
+            Some(site) => site.next_progress(),
+            None => self.store().next_progress(),
+        };
+        check_after_each(next, check, self.clock()).await
+    }
+
     /// Waits until this node has seen the writes.
     ///
     /// # Errors
@@ -122,25 +133,86 @@ impl Ops {
             return Ok(());
         }
         let _place = self.reserve_wait(caller, 0)?;
-        let poll = async {
-            if let Some(site) = &self.node.site {
-                return site.await_seen(&seen.0).await;
-            }
-            let mut pause = POLL_MIN;
-            while !self.has_seen(seen) {
-                tokio::time::sleep(pause).await;
-                pause = POLL_MAX.min(pause + pause / 2);
+        let sessions = async {
+            match &self.node.site {
+                Some(site) => site.keep_syncing(&seen.0, || self.has_seen(seen)).await,
+                None => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            () = poll => self.recheck(caller),
-            why = self.await_abort(caller) => Err(why),
-            () = tokio::time::sleep_until(until) => Err(Error::new(
-                Code::NotSeenYet,
-                "this node has not yet received the writes in `Kvs-Seen`, and nothing was read or \
-                 written; try again, or use the node that took them",
-            )),
+            () = self.await_progress(|| self.has_seen(seen).then_some(())) => return self.recheck(caller),
+            never = sessions => match never {},
+            why = self.await_abort(caller) => return Err(why),
+            () = tokio::time::sleep_until(until) => {}
         }
+        if self.has_seen(seen) {
+            return self.recheck(caller);
+        }
+        Err(Error::new(
+            Code::NotSeenYet,
+            "this node has not yet received the writes in `Kvs-Seen`, and nothing was read or \
+             written; try again, or use the node that took them",
+        ))
+    }
+}
+
+async fn check_after_each<'a, T>(
+    next_change: impl Fn() -> Notified<'a>,
+    check: impl Fn() -> Option<T>,
+    clock: &Clock,
+) -> T {
+    let began = clock.instant();
+    loop {
+        // This comes before the check, so that it misses no change.
+        let change = next_change();
+        if let Some(found) = check() {
+            return found;
+        }
+        let waited = clock.instant() - began;
+        if waited > PROMPT {
+            tokio::time::sleep(REST_MAX.min(waited / 8)).await;
+        }
+        change.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use tokio::sync::Notify;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_checks_only_after_a_change_and_ever_more_rarely() {
+        let (changes, checks, clock) = (Notify::new(), Cell::new(0), Clock::system());
+        let check = || {
+            checks.set(checks.get() + 1);
+            None::<()>
+        };
+        let wait = || {
+            timeout(Duration::from_secs(30), check_after_each(|| changes.notified(), check, &clock))
+        };
+        assert!(wait().await.is_err());
+        assert_eq!(checks.take(), 1, "nothing has changed");
+        let busy = async {
+            for _ in 0..30_000 {
+                sleep(Duration::from_millis(1)).await;
+                changes.notify_waiters();
+            }
+        };
+        assert!(tokio::join!(wait(), busy).0.is_err());
+        assert!((30..120).contains(&checks.get()), "{checks:?}");
+    }
+
+    #[test]
+    fn a_token_with_more_runs_than_a_node_puts_into_one_is_refused() {
+        let token = |runs| Seen((1..=runs).map(|it| Run::up_to(Dot::new(it, 1))).collect());
+        let parse = |runs| Seen::parse([token(runs).to_string().as_str()].into_iter());
+        assert_eq!(parse(16).ok(), Some(token(16)));
+        assert!(parse(17).is_err());
     }
 }

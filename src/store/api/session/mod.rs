@@ -136,6 +136,7 @@ impl SyncSessions<'_> {
         known.remove(&written);
         known.unite(&seen);
         drop(seen_by_peer);
+        self.store.shared.sync.progress.notify_waiters();
         Ok(Exchange {
             store: self.store.clone(),
             peer,
@@ -172,7 +173,7 @@ impl SyncSessions<'_> {
         if let Some(known) = self.store.shared.sync.seen_by_peer.lock().get_mut(&peer) {
             known.unite(seen);
         }
-        self.store.shared.sync.confirmed.notify_waiters();
+        self.store.shared.sync.progress.notify_waiters();
     }
 
     /// Whether `peer` is known to have stored all these writes of this node, or their successors.
@@ -387,9 +388,9 @@ impl Store {
         SyncSessions { store: self }
     }
 
-    /// Completes when a peer confirms writes after this call.
-    pub fn next_confirmation(&self) -> Notified<'_> {
-        self.shared.sync.confirmed.notified()
+    /// Completes when, after this call, a peer confirms writes or the context changes.
+    pub fn next_progress(&self) -> Notified<'_> {
+        self.shared.sync.progress.notified()
     }
 
     /// Runs [`merge`] in the writer.

@@ -209,8 +209,8 @@ impl StoreReader {
         self.0.sessions().is_confirmed_by(peer, writes)
     }
 
-    pub(in crate::ops) fn next_confirmation(&self) -> Notified<'_> {
-        self.0.next_confirmation()
+    pub(in crate::ops) fn next_progress(&self) -> Notified<'_> {
+        self.0.next_progress()
     }
 
     pub(in crate::ops) fn unreplicated(
