@@ -8,8 +8,8 @@ use reqwest::header::HeaderValue;
 use rustix::fs::{Access, access};
 
 use crate::error::{CliError, Result};
-use kvs_client::Options;
 use kvs_client::transport::{self, DEFAULT_URL, socket_of};
+use kvs_client::{Options, read_token_file};
 
 /// Where the systemd unit has its socket. The file stays while the node is stopped.
 const SERVICE_SOCKET: &str = "/run/kvs/kvs.sock";
@@ -92,7 +92,7 @@ impl ClientOptions {
         } else if let Some(file) = file {
             // What seems to be a missing file may be the token itself.
             let name = "the token file (--token-file or KVS_TOKEN_FILE)".as_ref();
-            let text = std::fs::read_to_string(&file).map_err(CliError::file("read", name))?;
+            let text = read_token_file(&file).map_err(CliError::file("read", name))?;
             let token = check_token(&text)?;
             // A pipe can only be read once.
             if file.is_file() {

@@ -209,6 +209,8 @@ func (l *lock) lease(expected object) request {
 
 func (l *lock) swap(fields object) request {
 	r := l.client.request("POST", "cas", l.key, write)
+	// A renewal cannot wait, and a wait for the lock would hold up the queue.
+	r.skipsQueue = true
 	r.body, _ = asJSON(fields) // strings and booleans cannot fail
 	return r
 }

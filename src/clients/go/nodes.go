@@ -22,6 +22,7 @@ const (
 type nodes struct {
 	endpoints         []endpoint
 	token             accessToken
+	lanes             map[laneName]*lane
 	timeout, retryFor time.Duration
 	lifetime          context.Context // of the client
 

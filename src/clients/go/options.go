@@ -11,6 +11,8 @@ import (
 	"time"
 )
 
+const tokenFileBytesMax = 64 << 10 // a node accepts no more for all the headers of a request
+
 // Option changes a setting of a Client.
 type Option func(*nodes)
 
@@ -42,7 +44,7 @@ func FromEnv(options ...Option) (*Client, error) {
 // New makes no request. It fails if a URL or an option is invalid, or if it cannot read a
 // certificate from the file.
 func New(urls, token, ca string, options ...Option) (*Client, error) {
-	n := &nodes{timeout: 7 * time.Second, retryFor: 20 * time.Second}
+	n := &nodes{timeout: 7 * time.Second, retryFor: 20 * time.Second, lanes: newLanes()}
 	for _, option := range options {
 		option(n)
 	}
@@ -74,18 +76,25 @@ func New(urls, token, ca string, options ...Option) (*Client, error) {
 }
 
 // UseTokenFile makes each request read the token from the file at path. Call it before the first
-// request. It fails if the file cannot be read.
+// request. It fails if the file cannot be read, or is larger than 64 KiB.
 func (c *Client) UseTokenFile(path string) error {
 	c.nodes.token.file = path
-	_, err := readFile("token", path)
+	_, err := readFile("token", path, tokenFileBytesMax)
 	return err
 }
 
 // readFile leaves the path out of its error, because it may be a token in the wrong place.
-func readFile(kind, path string) ([]byte, error) {
-	content, err := os.ReadFile(path)
+func readFile(kind, path string, limit int64) (content []byte, err error) {
+	file, err := os.Open(path)
+	if err == nil {
+		defer file.Close()
+		content, err = readAll(file, limit)
+	}
+	if cause := errors.Unwrap(err); cause != nil {
+		err = cause
+	}
 	if err != nil {
-		return nil, fmt.Errorf("cannot read the %s file: %w", kind, errors.Unwrap(err))
+		return nil, fmt.Errorf("cannot read the %s file: %w", kind, err)
 	}
 	return content, nil
 }
@@ -98,7 +107,7 @@ type accessToken struct {
 func (t *accessToken) current() string {
 	if t.file != "" {
 		// The file may be empty or missing for a moment while it is replaced.
-		if text, _ := os.ReadFile(t.file); len(text) > 0 {
+		if text, _ := readFile("token", t.file, tokenFileBytesMax); len(text) > 0 {
 			t.text.Store(string(text))
 		}
 	}

@@ -26,6 +26,7 @@ type request struct {
 	method, path      string
 	kind              kind
 	isStrong          bool
+	skipsQueue        bool
 	body              body
 	condition         string        // the name of a header that says "*"
 	seen              seenTokens    // the writes that the node must have
@@ -55,23 +56,42 @@ func (n *nodes) send(ctx context.Context, r request, into any) (reply, error) {
 	if ctx.Err() != nil {
 		return reply{}, interrupted(ctx)
 	}
-	began, node := time.Now(), n.current(r.isStrong)
+	began, retryFor := time.Now(), or(r.retryFor, n.retryFor)
+	var node int
 	var uuid, seen string
-	if r.kind != read {
-		uuid = uuid7()
-	}
 	var inDoubt, isRedated bool
 	var failed *Error
-	for {
-		if seen, failed = n.attempt(ctx, node, r, uuid, inDoubt, into); failed == nil {
+	var held *lane // in which this call has a slot
+	release := func() { held.leave(); held = nil }
+	defer release()
+	for isFirst := true; ; isFirst = false {
+		if !r.skipsQueue {
+			next := n.lanes[laneName{r.isStrong, inDoubt}]
+			if failed = next.enter(ctx, &began, retryFor, n.timeout); failed != nil {
+				break
+			}
+			held = next
+		}
+		// Neither of these may grow stale in the queue.
+		if isFirst {
+			if node = n.current(r.isStrong); r.kind != read {
+				uuid = uuid7()
+			}
+		}
+		// A call that its caller has ended says nothing about the node.
+		if seen, failed = n.attempt(ctx, node, r, uuid, inDoubt, into); !hasEnded(ctx) {
+			held.report(failed)
+		}
+		if failed == nil {
 			return reply{seen, node, inDoubt}, nil
 		}
 		if failed.Code == "already_stored" {
 			return reply{failed.seen, node, true}, nil
 		}
-		isOver := time.Since(began) >= or(r.retryFor, n.retryFor)
+		isOver := time.Since(began) >= retryFor
 		if failed.freshUUID != "" && !inDoubt && !(isOver && isRedated) {
 			uuid, isRedated = failed.freshUUID, true
+			release()
 			continue
 		}
 		inDoubt = inDoubt || (r.kind != read && failed.inDoubt)
@@ -95,6 +115,7 @@ func (n *nodes) send(ctx context.Context, r request, into any) (reply, error) {
 			}
 			node = n.after(node)
 		}
+		release() // only now, so that the next attempt in the queue avoids a node that has failed
 		if isOver || !sleep(ctx, pause) {
 			failed.cause = ctx.Err()
 			break
@@ -136,7 +157,7 @@ func (n *nodes) attempt(
 }
 
 // interrupted is the error of a call whose context has ended before it sent anything.
-func interrupted(ctx context.Context) error {
+func interrupted(ctx context.Context) *Error {
 	return &Error{Code: "unavailable", Detail: ctx.Err().Error(), cause: ctx.Err()}
 }
 

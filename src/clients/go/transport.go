@@ -20,16 +20,19 @@ import (
 	"time"
 )
 
+// Large enough for the biggest scan page after base64 encoding. It is also the limit of an event.
+const responseBytesMax = 128 << 20
+
 func newHTTPClient(ca string, timeout time.Duration) (*http.Client, error) {
 	transport := &http.Transport{
 		// Since Go 1.23, a dial can outlive its request.
 		DialContext:         (&net.Dialer{Timeout: timeout}).DialContext,
 		TLSHandshakeTimeout: timeout,
 		IdleConnTimeout:     30 * time.Second,
-		MaxIdleConnsPerHost: 64,
+		MaxIdleConnsPerHost: 2 * inFlightMax,
 	}
 	if ca != "" {
-		pem, err := readFile("CA", ca)
+		pem, err := readFile("CA", ca, responseBytesMax)
 		if err != nil {
 			return nil, err
 		}
@@ -61,7 +64,7 @@ type message struct {
 func (e endpoint) fetch(ctx context.Context, m message, into any) (seen string, failed *Error) {
 	failed = e.send(ctx, m, func(header http.Header, body io.Reader) error {
 		seen = header.Get("Kvs-Seen")
-		all, err := io.ReadAll(body)
+		all, err := readAll(body, responseBytesMax)
 		if err != nil {
 			return err
 		}
@@ -106,7 +109,7 @@ func (e endpoint) send(ctx context.Context, m message, consume func(http.Header,
 	}
 	body := timedReader{response.Body, timer, m.timeout}
 	if response.StatusCode >= 300 {
-		problem, err := io.ReadAll(body)
+		problem, err := readAll(body, responseBytesMax)
 		if err != nil {
 			return unavailable(err)
 		}
@@ -170,17 +173,30 @@ func (r timedReader) Read(into []byte) (int, error) {
 	return r.body.Read(into)
 }
 
+func readAll(from io.Reader, limit int64) ([]byte, error) {
+	all, err := io.ReadAll(io.LimitReader(from, limit+1))
+	if int64(len(all)) > limit {
+		return nil, fmt.Errorf("the content is larger than %d bytes", limit)
+	}
+	return all, err
+}
+
 // readEvent reads one Server-Sent Event, and fails if it is cut off.
 func readEvent(lines *bufio.Reader) (map[string]string, error) {
 	event := map[string]string{}
-	for {
-		line, err := lines.ReadString('\n')
-		if err != nil || line == "\n" {
+	var line []byte
+	for size := 0; size <= responseBytesMax; {
+		piece, err := lines.ReadSlice('\n')
+		if line, size = append(line, piece...), size+len(piece); err == bufio.ErrBufferFull {
+			continue
+		}
+		if err != nil || len(line) == 1 {
 			return event, err
 		}
-		name, value, _ := strings.Cut(strings.TrimSuffix(line, "\n"), ": ")
-		event[name] = value
+		name, value, _ := strings.Cut(string(line[:len(line)-1]), ": ")
+		event[name], line = value, line[:0]
 	}
+	return nil, fmt.Errorf("an event is larger than %d bytes", responseBytesMax)
 }
 
 func quote(key string) string { return strings.ReplaceAll(url.PathEscape(key), "%2F", "/") }

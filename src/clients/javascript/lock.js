@@ -202,7 +202,9 @@ export class Lock {
    */
   #request(expected, change) {
     const [path, body] = [`/cas/${quote(this.#key)}`, json({ expected, ...change })];
-    return { method: 'POST', path, kind: 'write', isStrong: true, body, ref: false };
+    // A renewal cannot wait, and a wait for the lock would hold up the queue.
+    const how = { ref: false, skipsQueue: true };
+    return { method: 'POST', path, kind: 'write', isStrong: true, body, ...how };
   }
 }
 

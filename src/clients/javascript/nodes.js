@@ -5,6 +5,7 @@
 // on it probes the earlier nodes in the background, and returns to the first that has recovered.
 
 import { KvsError, only } from './error.js';
+import { Lane } from './lanes.js';
 import { settings } from './options.js';
 import { SeenWrites } from './seen.js';
 import { Endpoint, sleep } from './transport.js';
@@ -21,6 +22,7 @@ export class Nodes {
   local = 0;
   strong = 0;
   seen = new SeenWrites();
+  #lanes = Array.from({ length: 4 }, () => new Lane());
   #isLocalSuspected = false;
   #isProbing = false;
 
@@ -32,6 +34,17 @@ export class Nodes {
     this.token = token;
     this.timeoutMs = timeoutMs;
     this.retryForMs = retryForMs;
+  }
+
+  /**
+   * Strong calls hang without a majority, and writes in doubt stay with a node that may be frozen.
+   * Neither may hold up the calls that could succeed. And the retry of a write in doubt must not
+   * queue behind new writes, which would make the node forget the first attempt.
+   * @param {boolean} isStrong
+   * @param {boolean} inDoubt
+   */
+  lane(isStrong, inDoubt) {
+    return this.#lanes[(isStrong ? 1 : 0) + (inDoubt ? 2 : 0)];
   }
 
   /** @param {number} node */

@@ -2,9 +2,11 @@
 //
 // Errors never quote a setting, because any of them may be a secret in the wrong place.
 
-import { readFileSync } from 'node:fs';
+import { closeSync, openSync, readFileSync, readSync } from 'node:fs';
 
 import { isPlain } from './value.js';
+
+const TOKEN_FILE_BYTES_MAX = 64 << 10; // a node accepts no more for all the headers of a request
 
 /** @type {Record<string, string[]>} the other options are strings, or fail where they are used */
 const TYPES = {
@@ -61,7 +63,7 @@ export function settings(options) {
   return {
     urls: urls.map((one) => new URL(one)),
     token: new Token(token, tokenFile),
-    ca: ca ? read('CA', ca) : undefined,
+    ca: ca ? read('CA', () => readFileSync(ca)) : undefined,
     timeoutMs: timeout * 1000,
     retryForMs: retryFor * 1000,
   };
@@ -69,15 +71,34 @@ export function settings(options) {
 
 /**
  * @param {string} kind
- * @param {string} file
+ * @param {() => Buffer} content
  */
-function read(kind, file) {
+function read(kind, content) {
   try {
-    return readFileSync(file);
+    return content();
   } catch (error) {
     const { code } = /** @type {NodeJS.ErrnoException} */ (error);
     throw Object.assign(new Error(`cannot read the ${kind} file: ${code}`), { code });
   }
+}
+
+/** @param {string} file */
+function readToken(file) {
+  const content = () => {
+    const [descriptor, buffer] = [openSync(file, 'r'), Buffer.allocUnsafe(TOKEN_FILE_BYTES_MAX + 1)];
+    try {
+      let size = 0;
+      for (let more = 1; more > 0 && size < buffer.length; size += more) {
+        more = readSync(descriptor, buffer, size, buffer.length - size, null);
+      }
+      return buffer.subarray(0, size);
+    } finally {
+      closeSync(descriptor);
+    }
+  };
+  const token = read('token', content);
+  if (token.length <= TOKEN_FILE_BYTES_MAX) return token.toString();
+  throw new Error('cannot read the token file: it is larger than 64 KiB');
 }
 
 export class Token {
@@ -90,13 +111,13 @@ export class Token {
   constructor(text, file) {
     if (!file) text ||= process.env.KVS_TOKEN;
     this.file = text ? undefined : file || process.env.KVS_TOKEN_FILE;
-    this.#text = (this.file ? read('token', this.file).toString() : (text ?? '')).trim();
+    this.#text = (this.file ? readToken(this.file) : (text ?? '')).trim();
   }
 
   /** Returns the value of the Authorization header, which may be empty. */
   header() {
     try {
-      if (this.file) this.#text = readFileSync(this.file, 'utf8').trim() || this.#text;
+      if (this.file) this.#text = readToken(this.file).trim() || this.#text;
     } catch {
       // The file may be empty or missing for a moment while it is replaced.
     }

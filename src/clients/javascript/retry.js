@@ -23,6 +23,7 @@ const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
  * @property {import('./seen.js').SeenToken[]} [seen] The writes that the node must have.
  * @property {Record<string, string>} [headers]
  * @property {boolean} [isExact]
+ * @property {boolean} [skipsQueue]
  * @property {number} [timeoutMs] Replaces the client's setting.
  * @property {number} [retryForMs] Replaces the client's setting.
  * @property {AbortSignal} [signal]
@@ -39,20 +40,35 @@ const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
 export async function send(nodes, request) {
   const { kind, isStrong, signal, retryForMs = nodes.retryForMs } = request;
   signal?.throwIfAborted();
-  const deadline = performance.now() + retryForMs;
-  let uuid = kind === 'read' ? '' : uuid7();
-  let node = isStrong ? nodes.strong : nodes.local;
+  let began = performance.now();
+  let uuid = '';
+  let node = 0;
   let inDoubt = false;
   let isRedated = false;
   let error;
-  for (;;) {
+  for (let isFirst = true; ; isFirst = false) {
+    const lane = request.skipsQueue ? undefined : nodes.lane(isStrong, inDoubt);
     try {
-      return { ...(await attempt(nodes, node, request, uuid, inDoubt)), node, inDoubt };
+      if (lane) began = await lane.enter(began, retryForMs, nodes.timeoutMs, signal);
     } catch (failure) {
       error = only(failure);
+      break;
+    }
+    try {
+      // Neither of these may grow stale in the queue.
+      if (isFirst) node = isStrong ? nodes.strong : nodes.local;
+      if (isFirst && kind !== 'read') uuid = uuid7();
+      const reply = await attempt(nodes, node, request, uuid, inDoubt);
+      lane?.report();
+      return { ...reply, node, inDoubt };
+    } catch (failure) {
+      error = only(failure);
+      if (!signal?.aborted) lane?.report(error);
+    } finally {
+      lane?.leave();
     }
     if (error.code === 'already_stored') return { seen: error.seen, node, inDoubt: true };
-    const isOver = performance.now() >= deadline;
+    const isOver = performance.now() - began >= retryForMs;
     if (error.freshUuid && !inDoubt && !(isOver && isRedated)) {
       uuid = error.freshUuid;
       isRedated = true;

@@ -2,13 +2,14 @@
 
 import http from 'node:http';
 import https from 'node:https';
-import { text } from 'node:stream/consumers';
 import { setTimeout as delay } from 'node:timers/promises';
 import { urlToHttpOptions } from 'node:url';
 
 import { Failure } from './error.js';
 import { parse } from './value.js';
 
+// Large enough for the biggest scan page after base64 encoding. It is also the limit of an event.
+const RESPONSE_BYTES_MAX = 128 << 20;
 const CONNECT_MS_MIN = 2000;
 const TIMER_MS_MAX = 2 ** 31 - 1; // a longer timer would fire at once
 
@@ -52,7 +53,7 @@ export class Endpoint {
   async fetch(method, path, message) {
     const { pieces, seen } = await this.send(method, path, message);
     try {
-      return { body: parse(await text(pieces), message.isExact), seen };
+      return { body: parse(await this.#readAll(pieces), message.isExact), seen };
     } catch (cause) {
       throw cause instanceof SyntaxError ? this.unavailable(cause.message, true) : cause;
     }
@@ -130,7 +131,7 @@ export class Endpoint {
       throw this.#fromProxy(status);
     }
     if (status >= 300) {
-      const failure = this.#rejection(status, await text(pieces()));
+      const failure = this.#rejection(status, await this.#readAll(pieces()));
       // Unlike a full disk, a full register is full on every node.
       failure.isTemporary &&= failure.code !== 'storage_full' || 'retry-after' in response.headers;
       throw Object.assign(failure, { seen });
@@ -146,6 +147,17 @@ export class Endpoint {
     const advice = /certificate/.test(reason) ? '; check KVS_CA' : '';
     const failure = new Failure('unavailable', `${this.#url.origin}: ${reason}${advice}`);
     return Object.assign(failure, { isTemporary: true, inDoubt });
+  }
+
+  /** @param {AsyncIterable<string>} pieces */
+  async #readAll(pieces) {
+    let [all, size] = ['', 0];
+    for await (const piece of pieces) {
+      size += Buffer.byteLength(piece);
+      if (size > RESPONSE_BYTES_MAX) throw this.unavailable('the response is too large', true);
+      all += piece;
+    }
+    return all;
   }
 
   /** @param {number} status */
@@ -180,13 +192,16 @@ export class Endpoint {
 
 /**
  * Parses Server-Sent Events, and drops one that is cut off.
+ * @param {Endpoint} endpoint
  * @param {AsyncIterable<string>} pieces
  */
-export async function* parseEvents(pieces) {
+export async function* parseEvents(endpoint, pieces) {
   /** @type {Record<string, string>} */
   let event = {};
-  let rest = '';
+  let [rest, size] = ['', 0];
   for await (const piece of pieces) {
+    size += Buffer.byteLength(piece);
+    if (size > RESPONSE_BYTES_MAX) throw endpoint.unavailable('an event is too large', false);
     const lines = piece.split('\n');
     lines[0] = rest + lines[0];
     rest = lines.pop() ?? '';
@@ -196,7 +211,7 @@ export async function* parseEvents(pieces) {
         event[line.slice(0, colon)] = line.slice(colon + 2);
       } else {
         yield event;
-        event = {};
+        [event, size] = [{}, 0];
       }
     }
   }

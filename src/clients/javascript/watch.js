@@ -138,7 +138,7 @@ export class Stream {
         timeoutMs: Math.max(nodes.timeoutMs, SILENCE_MS_MAX),
         signal,
       });
-      yield* parseEvents(pieces);
+      yield* parseEvents(nodes.endpoints[node], pieces);
       throw nodes.endpoints[node].unavailable('the stream ended', false);
     } catch (error) {
       if (best === node) throw error;

@@ -108,7 +108,7 @@ impl Client {
     }
 
     async fn retry<B: Body>(&self, request: Request) -> Result<B, Box<Failure>> {
-        let failed = match self.nodes.retry(&request).await {
+        let failed = match self.nodes.retry(&request, None).await {
             Ok((body, ..)) => return Ok(body),
             Err(failed) => *failed,
         };

@@ -406,7 +406,7 @@ impl Lease {
     }
 
     async fn swap(&self, request: Request) -> Result<Timestamp> {
-        let written = self.nodes.send::<Written<'_>>(request).await?.body?;
+        let written = self.nodes.send_at_once::<Written<'_>>(request).await?.body?;
         self.versions.lock().confirm(written.uuid);
         Ok(written.timestamp)
     }

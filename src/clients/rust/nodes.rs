@@ -18,6 +18,7 @@ use tokio::time::sleep;
 use crate::api::Health;
 use crate::api::code::Code;
 use crate::error::{Error, Result};
+use crate::lanes::Lanes;
 use crate::options::{Options, Token};
 use crate::seen::SeenWrites;
 use crate::transport::Endpoint;
@@ -45,6 +46,7 @@ pub(crate) struct Nodes {
     was_admitted: AtomicBool,
     pub(crate) token: Token,
     pub(crate) seen: SeenWrites,
+    pub(crate) lanes: Lanes,
     pub(crate) timeout: Duration,
     pub(crate) retry_for: Duration,
 }
@@ -73,6 +75,7 @@ impl Nodes {
             was_admitted: AtomicBool::new(false),
             token: Token::new(options)?,
             seen: SeenWrites::default(),
+            lanes: Lanes::default(),
             timeout: options.timeout,
             retry_for: options.retry_for,
         })
@@ -97,6 +100,10 @@ impl Nodes {
 
     pub(crate) fn strong(&self) -> usize {
         self.strong.load(Relaxed)
+    }
+
+    pub(crate) fn current(&self, is_strong: bool) -> usize {
+        if is_strong { self.strong() } else { self.local() }
     }
 
     pub(crate) fn next_after(&self, node: usize) -> usize {

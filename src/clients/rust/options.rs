@@ -1,15 +1,21 @@
 //! A client's settings: its nodes, its token and its timeouts.
 
-use std::path::PathBuf;
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use reqwest::header::HeaderValue;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use tokio::task::spawn_blocking;
 
 use crate::error::{Error, Result};
 use crate::transport::DEFAULT_URL;
+
+/// A node accepts no more for all the headers of a request.
+const TOKEN_FILE_BYTES_MAX: usize = 64 << 10;
 
 /// The settings of a [`Client`](crate::Client).
 #[derive(Clone)]
@@ -74,6 +80,19 @@ fn unreadable(kind: &str, why: impl std::fmt::Display) -> Error {
     Error::Invalid(format!("cannot read the {kind} file: {why}"))
 }
 
+/// Returns the text of a token file.
+///
+/// # Errors
+/// Fails if the file cannot be read, is not UTF-8, or is larger than 64 KiB.
+pub fn read_token_file(file: &Path) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    File::open(file)?.take(TOKEN_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    if bytes.len() > TOKEN_FILE_BYTES_MAX {
+        return Err(io::Error::other("it is larger than 64 KiB"));
+    }
+    String::from_utf8(bytes).map_err(io::Error::other)
+}
+
 /// The latest token, which is empty if there is none.
 pub(crate) struct Token {
     text: Mutex<String>,
@@ -89,7 +108,7 @@ impl Token {
             ));
         }
         let text = match &file {
-            Some(file) => std::fs::read_to_string(file).map_err(|why| unreadable("token", why))?,
+            Some(file) => read_token_file(file).map_err(|why| unreadable("token", why))?,
             None => options.token.clone().unwrap_or_default(),
         };
         Ok(Self { text: Mutex::new(text), file })
@@ -101,8 +120,8 @@ impl Token {
 
     pub(crate) async fn current(&self) -> Option<String> {
         // The file may be missing, empty or malformed for a moment while it is replaced.
-        if let Some(file) = &self.file
-            && let Ok(text) = tokio::fs::read_to_string(file).await
+        if let Some(file) = self.file.clone()
+            && let Ok(Ok(text)) = spawn_blocking(move || read_token_file(&file)).await
             && HeaderValue::from_str(text.trim()).is_ok_and(|token| !token.is_empty())
         {
             *self.text.lock() = text;

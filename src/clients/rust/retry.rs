@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use reqwest::Response;
 use serde::de::DeserializeOwned;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::api::code::Code;
 use crate::error::{Error, Result};
+use crate::lanes::Lanes;
 use crate::nodes::Nodes;
 use crate::request::{Kind, Request};
 use crate::transport::{Endpoint, KVS_SEEN, header};
@@ -93,11 +95,36 @@ impl Drop for Unfinished<'_> {
 
 impl Nodes {
     /// Like [`Self::retry`], for a response in JSON.
-    pub(crate) async fn send<T: DeserializeOwned>(
+    pub(crate) async fn send<T: DeserializeOwned + Send + 'static>(
         self: &Arc<Self>,
         request: Request,
     ) -> Result<Reply<T>> {
-        let Failed { error, doubt, node, .. } = match self.retry(&request).await {
+        // A caller may stop polling some calls while it awaits another, as a buffered stream does.
+        // They would keep their slots for ever, so each runs in a task, which ends with its caller.
+        let (nodes, mut task) = (Arc::clone(self), JoinSet::new());
+        task.spawn(async move { nodes.send_through(request, Some(&nodes.lanes)).await });
+        match task.join_next().await {
+            Some(Ok(reply)) => reply,
+            Some(Err(ended)) if ended.is_panic() => std::panic::resume_unwind(ended.into_panic()),
+            _ => Err(Error::OutcomeUnknown(Box::new(Error::invalid("the runtime has shut down")))),
+        }
+    }
+
+    /// Like [`Self::send`], but never queues. A lock's renewal cannot wait, and a wait for a lock
+    /// would hold up the queue.
+    pub(crate) async fn send_at_once<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        request: Request,
+    ) -> Result<Reply<T>> {
+        self.send_through(request, None).await
+    }
+
+    async fn send_through<T: DeserializeOwned>(
+        self: &Arc<Self>,
+        request: Request,
+        lanes: Option<&Lanes>,
+    ) -> Result<Reply<T>> {
+        let Failed { error, doubt, node, .. } = match self.retry(&request, lanes).await {
             Ok((Parsed(body, seen), node, was_in_doubt)) => {
                 return Ok(Reply { body: Ok(body), seen, node, was_in_doubt });
             }
@@ -113,21 +140,37 @@ impl Nodes {
     }
 
     /// Repeats a request until a node answers, as far as that is safe. Also returns that node, and
-    /// whether an earlier attempt may have taken effect.
+    /// whether an earlier attempt may have taken effect. Each attempt queues in one of the `lanes`.
     pub(crate) async fn retry<B: Body>(
         self: &Arc<Self>,
         request: &Request,
+        lanes: Option<&Lanes>,
     ) -> Result<(B, usize, bool), Box<Failed>> {
         let Request { kind, is_strong, is_pinned, .. } = *request;
-        let (began, is_interactive) = (Instant::now(), self.is_interactive());
+        let (mut began, is_interactive) = (Instant::now(), self.is_interactive());
+        let retry_for = request.retry_for.unwrap_or(self.retry_for);
         let has_own_uuid = request.uuid.is_none() && request.needs_uuid;
-        // The date in this kind of uuid lets the voters refuse a retry that they have forgotten.
-        let mut uuid = has_own_uuid.then(Uuid::now_v7).or(request.uuid);
-        let mut node = if is_strong { self.strong() } else { self.local() };
+        let (mut uuid, mut node) = (request.uuid, self.current(is_strong));
         let choices = if is_pinned { 1 } else { self.count() };
         let (mut doubt, mut errors) = (None, BTreeMap::new());
         let (mut failures, mut is_redated) = (0, false);
         let mut error = loop {
+            let mut slot = None;
+            if let Some(lane) = lanes.map(|it| it.of(is_strong, doubt.is_some())) {
+                match lane.enter(&mut began, retry_for, self.timeout).await {
+                    Ok(entered) => slot = Some(entered),
+                    Err(reason) => {
+                        let url = self.endpoint(node).url().to_owned();
+                        break Error::Unreachable { url, reason, connected: false };
+                    }
+                }
+            }
+            // Neither of these may grow stale in the queue.
+            if failures == 0 && !is_redated {
+                node = self.current(is_strong);
+                // The date in this kind of uuid lets the voters refuse a retry they have forgotten.
+                uuid = has_own_uuid.then(Uuid::now_v7).or(uuid);
+            }
             // The last node to get its turn may be slow, unless an earlier one has asked for a retry.
             let has_alternative = choices > 1
                 && (failures + 1 != choices
@@ -139,11 +182,14 @@ impl Nodes {
             let unfinished = Unfinished { nodes: self, node, is_strong };
             let attempt = self.attempt(node, request, uuid, doubt.is_some(), needs_check).await;
             std::mem::forget(unfinished);
+            if let Some(slot) = &slot {
+                slot.report(attempt.as_ref().err());
+            }
             let error = match attempt {
                 Ok(body) => return Ok((body, node, doubt.is_some())),
                 Err(error) => error,
             };
-            let is_late = began.elapsed() >= request.retry_for.unwrap_or(self.retry_for);
+            let is_late = began.elapsed() >= retry_for;
             let fresh_uuid = error.fresh_uuid().filter(|_| has_own_uuid);
             if fresh_uuid.is_some() && doubt.is_none() && !(is_late && is_redated) {
                 (uuid, is_redated) = (fresh_uuid, true);
@@ -190,6 +236,8 @@ impl Nodes {
             if is_over {
                 break error;
             }
+            // Only now, so that the next attempt in the queue avoids a node that has failed.
+            drop(slot);
             if !is_first_round {
                 sleep(PAUSE).await;
             }

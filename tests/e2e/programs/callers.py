@@ -106,12 +106,16 @@ class Driver:
 
     def __call__(self, patience=PATIENCE, **request):
         """Returns `{"result": RESULT}` or `{"error": CODE}`."""
+        return self.start(**request).result(patience)
+
+    def start(self, **request):
+        """Returns a future for the answer."""
         with self.sending:
             request["id"] = next(self.ids)
             answer = self.answers[request["id"]] = Future()
             self.process.stdin.write(json.dumps(request).encode() + b"\n")
             self.process.stdin.flush()
-        return answer.result(patience)
+        return answer
 
     def stop(self):
         self.process.kill()

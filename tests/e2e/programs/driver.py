@@ -37,6 +37,7 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
                changes_only          for the first call
     mirror     key                   {KEY: TEXT, ...}, from the mirror that the first call has made
     connected, mirror_connected      BOOL
+    read_beside_unpolled  key        whether the key exists (only in Rust)
 
 Values are text. A VERSION is {"uuid": U, "timestamp": T}. `expected` has one or both of those
 fields, or is null for absence. In the result of `cas`, `value` is null unless the swap lost, and

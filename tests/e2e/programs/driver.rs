@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 
 use kvs_client::{
@@ -109,6 +110,15 @@ async fn hold(db: &Client, request: &Request, ttl: Duration) -> Result<Json, Err
     Ok(json!([began, ended, token]))
 }
 
+/// Begins many reads and polls them no more, as a buffered stream does while its consumer is busy.
+async fn read_beside_unpolled(db: &Client, key: &str) -> Result<Json, Error> {
+    let mut begun: Vec<_> = (0..100).map(|_| Box::pin(db.read(key))).collect();
+    for read in &mut begun {
+        let _ = read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+    }
+    Ok(db.read(key).await?.is_some().into())
+}
+
 async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
     let (db, key, value) = (&session.db, &request.key, request.value.clone().unwrap_or_default());
     let ttl = request.ttl.map(Duration::from_secs_f64);
@@ -118,6 +128,7 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
             let entry = db.read(key).await?;
             entry.map(|it| json!({ "value": it.value.text(), "version": it.version })).into()
         }
+        "read_beside_unpolled" => read_beside_unpolled(db, key).await?,
         "expiry" => db.read(key).await?.and_then(|it| it.expires_at).map(seconds).into(),
         "list" => texts(&db.list(key).await?),
         "put" => json!(db.put(key, value, ttl).await?),

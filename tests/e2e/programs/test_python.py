@@ -436,7 +436,7 @@ def test_waiting_calls_hold_up_no_other_and_need_no_threads(run, node):
         if "strong/stuck" not in request.path:
             return request.forward()
         stuck.append(request)
-        if len(stuck) >= 110:
+        if len(stuck) >= 64:
             node.put("/kv/crowd/all-are-stuck", "yes")
         is_over.wait(PATIENCE)
 

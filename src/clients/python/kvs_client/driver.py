@@ -12,6 +12,8 @@ from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Protocol, TypeVar
 from urllib.parse import SplitResult
 
+from .lanes import Lane
+
 _T = TypeVar("_T")
 
 
@@ -42,8 +44,6 @@ class Response(Protocol):
     status: int
     headers: Mapping[str, str]
 
-    async def read_all(self) -> bytes: ...
-
     async def read_some(self) -> bytes:
         """Returns what has arrived, and nothing only at the end."""
 
@@ -62,6 +62,14 @@ class Driver(Protocol):
         timeout: float,
     ) -> Response:
         """Sends a request once, and never waits for another request. Raises a `Failure`."""
+
+    def lane(self, is_strong: bool, in_doubt: bool) -> Lane | None:
+        """Returns the queue for an attempt, if there is one.
+
+        Strong calls hang without a majority, and writes in doubt stay with a node that may be
+        frozen. Neither may hold up the calls that could succeed. And the retry of a write in doubt
+        must not queue behind new writes, which would make the node forget the first attempt.
+        """
 
     async def sleep(self, seconds: float) -> None: ...
 

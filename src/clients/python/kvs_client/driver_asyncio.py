@@ -13,6 +13,7 @@ import os
 import selectors
 import ssl
 import threading
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import suppress
@@ -26,6 +27,7 @@ from yarl import URL
 
 from .driver import Event, Failure, NotSent
 from .fork import GUARD
+from .lanes import Lane
 
 _T = TypeVar("_T")
 
@@ -42,6 +44,9 @@ class AsyncioDriver:
     def __init__(self, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
         self._sessions: dict[asyncio.AbstractEventLoop, _Session] = {}
+        # A loop that has stalled or ended must not keep the slots from another.
+        self._lanes: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[bool, bool], Lane]]
+        self._lanes = WeakKeyDictionary()
 
     async def send(
         self,
@@ -71,6 +76,10 @@ class AsyncioDriver:
         if response.connection:  # more is to come
             session.unfinished.add(response)
         return _Response(response)
+
+    def lane(self, is_strong: bool, in_doubt: bool) -> Lane:
+        lanes = self._lanes.setdefault(asyncio.get_running_loop(), defaultdict(Lane))
+        return lanes[is_strong, in_doubt]
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -132,7 +141,7 @@ class _Session:
 
 class _Connector(aiohttp.TCPConnector):
     def __init__(self, tls: ssl.SSLContext | None) -> None:
-        # Calls that wait on a node would fill any limit, and hold up the others.
+        # The lanes are the limit. Watches and waits for locks would fill this one.
         super().__init__(limit=0, ssl=tls or True)
         self._kvs_used: WeakSet[object] = WeakSet()
         self._kvs_transports: WeakKeyDictionary[object, asyncio.Transport | None]
@@ -200,12 +209,6 @@ class _Response:
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response, self.status = response, response.status
         self.headers: Mapping[str, str] = response.headers
-
-    async def read_all(self) -> bytes:
-        try:
-            return await self._response.read()
-        except _ERRORS as cause:
-            raise _as_failure(cause) from cause
 
     async def read_some(self) -> bytes:
         try:

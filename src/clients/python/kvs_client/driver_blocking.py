@@ -51,6 +51,9 @@ class BlockingDriver:
             )
         return _Response(response)
 
+    def lane(self, is_strong: bool, in_doubt: bool) -> None:
+        """The caller's threads are the limit."""
+
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)
 
@@ -89,10 +92,6 @@ class _Response:
     def __init__(self, response: urllib3.BaseHTTPResponse) -> None:
         self._response, self.status = response, response.status
         self.headers: Mapping[str, str] = response.headers
-
-    async def read_all(self) -> bytes:
-        with _as_failure():
-            return self._response.read()
 
     async def read_some(self) -> bytes:
         with _as_failure():

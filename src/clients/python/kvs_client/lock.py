@@ -177,4 +177,5 @@ class Lock:
 
     def _request(self, expected: Object, change: Object) -> Request:
         body = as_json({"expected": expected, **change})
-        return Request("POST", f"/cas/{quote(self._key)}", Kind.WRITE, True, body)
+        # A renewal cannot wait, and a wait for the lock would hold up the queue.
+        return Request("POST", f"/cas/{quote(self._key)}", Kind.WRITE, True, body, skips_queue=True)

@@ -8,11 +8,12 @@ from __future__ import annotations
 import os
 import ssl
 from contextlib import suppress
-from pathlib import Path
 from typing import Union
 from urllib.parse import SplitResult, urlsplit
 
 File = Union[str, "os.PathLike[str]"]
+
+TOKEN_FILE_BYTES_MAX = 64 << 10  # a node accepts no more for all the headers of a request
 
 
 def parse_urls(text: str | None) -> list[SplitResult]:
@@ -50,9 +51,13 @@ class Token:
 
 def _read(file: File) -> str:
     try:
-        return Path(file).read_text(errors="replace")
+        with open(file, "rb") as opened:
+            content = opened.read(TOKEN_FILE_BYTES_MAX + 1)
     except OSError as error:
         raise OSError(error.errno, f"cannot read the token file: {error.strerror}") from None
+    if len(content) > TOKEN_FILE_BYTES_MAX:
+        raise ValueError("cannot read the token file: it is larger than 64 KiB")
+    return content.decode(errors="replace")
 
 
 def _checked(token: str) -> str:

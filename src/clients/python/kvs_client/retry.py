@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from itertools import count
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -37,6 +38,7 @@ class Request:
     seen: Tokens = field(default_factory=dict)  # the writes that the node must have
     headers: dict[str, str] = field(default_factory=dict)
     parse_float: Callable[[str], float] | None = None
+    skips_queue: bool = False
     # These two replace the client's settings.
     timeout: float | None = None
     retry_for: float | None = None
@@ -53,21 +55,35 @@ async def send(nodes: Nodes, request: Request) -> Reply:
     """Repeats a request until a node answers, as far as that is safe."""
     kind, is_strong = request.kind, request.is_strong
     retry_for = nodes.retry_for if request.retry_for is None else request.retry_for
-    deadline = time.monotonic() + retry_for
-    uuid = "" if kind is Kind.READ else uuid7()
-    node, in_doubt, is_redated = nodes.current(is_strong), False, False
-    while True:
+    began, node, uuid, in_doubt, is_redated = time.monotonic(), 0, "", False, False
+    for attempts in count():
+        if lane := None if request.skips_queue else nodes.driver.lane(is_strong, in_doubt):
+            try:
+                began = await lane.enter(began, retry_for, nodes.timeout)
+            except Error as failure:
+                error = failure
+                break
         try:
-            return await _attempt(nodes, node, request, uuid, in_doubt)
+            if not attempts:  # neither of these may grow stale in the queue
+                node, uuid = nodes.current(is_strong), "" if kind is Kind.READ else uuid7()
+            reply = await _attempt(nodes, node, request, uuid, in_doubt)
+            if lane:
+                lane.report(None)
+            return reply
         except Error as failure:
             error = failure
+            if lane:
+                lane.report(error)
         except BaseException:
             # Otherwise a caller that interrupts slow calls would never leave a frozen node.
             nodes.suspect(node, is_strong)
             raise
+        finally:
+            if lane:
+                lane.leave()
         if error.code == "already_stored":
             return Reply({}, error._seen, node, True)
-        is_over = time.monotonic() >= deadline
+        is_over = time.monotonic() - began >= retry_for
         if error._fresh_uuid and not in_doubt and not (is_over and is_redated):
             uuid, is_redated = error._fresh_uuid, True
             continue

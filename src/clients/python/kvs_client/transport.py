@@ -13,6 +13,9 @@ from .driver import Driver, Failure, NotSent, Response
 from .error import Error
 from .options import Token
 
+# Large enough for the biggest scan page after base64 encoding. It is also the limit of an event.
+RESPONSE_BYTES_MAX = 128 << 20
+
 
 class Endpoint:
     """One node."""
@@ -32,7 +35,7 @@ class Endpoint:
         """Returns the JSON of a successful response, and its `Kvs-Seen` token."""
         try:
             with closing(await self._send(method, path, timeout, headers or {}, body)) as response:
-                found = json.loads(await response.read_all(), parse_float=parse_float)
+                found = json.loads(await _read_all(response), parse_float=parse_float)
                 return found, response.headers.get("Kvs-Seen")
         except (Failure, json.JSONDecodeError) as cause:
             raise self.unavailable(cause) from cause
@@ -61,7 +64,7 @@ class Endpoint:
         with closing(response):
             if "Kvs-Node" not in response.headers:
                 raise self._from_proxy(response.status)
-            raise self._rejection(response, await response.read_all())
+            raise self._rejection(response, await _read_all(response))
 
     def _from_proxy(self, status: int) -> Error:
         error = self.unavailable(f"status {status} from a server that is not a kvs node")
@@ -71,7 +74,7 @@ class Endpoint:
         error._is_temporary = error._in_doubt or status == 429
         return error
 
-    def _rejection(self, response: Response, body: bytes) -> Error:
+    def _rejection(self, response: Response, body: bytearray) -> Error:
         try:
             problem = json.loads(body)
             error = Error(problem["code"], problem["detail"])
@@ -86,6 +89,15 @@ class Endpoint:
         return error
 
 
+async def _read_all(response: Response) -> bytearray:
+    body = bytearray()
+    while piece := await response.read_some():
+        if len(body) + len(piece) > RESPONSE_BYTES_MAX:
+            raise Failure("the response is too large")
+        body += piece
+    return body
+
+
 class Events:
     """Parses Server-Sent Events, and drops one that is cut off."""
 
@@ -94,6 +106,7 @@ class Events:
         self._complete: deque[dict[str, str]] = deque()
         self._event: dict[str, str] = {}
         self._line = bytearray()
+        self._size = 0  # of the pieces since the last complete event
 
     async def next(self) -> dict[str, str]:
         while not self._complete:
@@ -103,6 +116,9 @@ class Events:
                 raise self._endpoint.unavailable(cause) from cause
             if not piece:
                 raise self._endpoint.unavailable("the stream ended")
+            self._size += len(piece)
+            if self._size > RESPONSE_BYTES_MAX:
+                raise self._endpoint.unavailable("an event is too large")
             self._parse(piece)
         return self._complete.popleft()
 
@@ -119,5 +135,5 @@ class Events:
                 self._line.clear()
             else:
                 self._complete.append(self._event)
-                self._event = {}
+                self._event, self._size = {}, 0
         self._line += rest
