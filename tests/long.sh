@@ -41,8 +41,8 @@ test_binary() {
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Versions 0.4.0 and 0.1.0.
-previous_release=d8730e4a
+# Versions 0.5.0 and 0.1.0.
+previous_release=694afc22
 oldest_release=1f5a30a6
 releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
 

@@ -50,7 +50,11 @@ impl Stamps {
         if self.totals.high_water == self.last_timestamp {
             return Duration::ZERO;
         }
-        let stood = if mark == self.totals.high_water { uptime - since } else { Duration::ZERO };
+        let stood = if mark == self.totals.high_water {
+            uptime.saturating_sub(since)
+        } else {
+            Duration::ZERO
+        };
         let range = Timestamp::ZERO.plus((stood / 4).clamp(SPREAD_MIN, SPREAD_MAX));
         Duration::from_micros(random % range.micros())
     }

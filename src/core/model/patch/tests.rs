@@ -245,9 +245,9 @@ fn an_operation_costs_the_same_at_any_depth() {
         let value =
             format!("{}[{}0]{}", "{\"a\":".repeat(depth), "0,".repeat(10_000), "}".repeat(depth));
         let path = "/a".repeat(depth);
-        let patch = format!(r#"[{{"op":"{op}","from":"{path}/1","path":"{path}/0","value":0}}]"#);
+        let list = format!(r#"[{{"op":"{op}","from":"{path}/1","path":"{path}/0","value":0}}]"#);
         json::SKIPPED.set(0);
-        operations(&patch).apply(Some(value.as_bytes()), &mut plenty()).unwrap();
+        operations(&list).apply(Some(value.as_bytes()), &mut plenty()).unwrap();
         json::SKIPPED.get()
     };
     for op in ["add", "remove", "replace", "move", "copy", "test"] {
@@ -260,8 +260,8 @@ fn a_pointer_is_no_deeper_than_a_value_and_an_error_shortens_it() {
     assert!(Pointer::parse(&"/a".repeat(json::DEPTH_MAX)).is_ok());
     assert!(Pointer::parse(&"/a".repeat(json::DEPTH_MAX + 1)).is_err());
     let path = format!("/{}", "a".repeat(10_000)).repeat(100);
-    let patch = operations(&format!(r#"[{{"op":"remove","path":"{path}"}}]"#));
-    assert!(patch.apply(None, &mut plenty()).unwrap_err().to_string().len() < 2000);
+    let removal = operations(&format!(r#"[{{"op":"remove","path":"{path}"}}]"#));
+    assert!(removal.apply(None, &mut plenty()).unwrap_err().to_string().len() < 2000);
 }
 
 #[test]

@@ -697,7 +697,7 @@ macro_rules! site_example {
         "quota_bytes":268435456,"used_bytes":0,"dead_bytes":0,"history_bytes":0,
         "state":"never","hub":null,"last_contact_at":null,
         "up_to_date":false,"software":null,"lost_writes":0,"health":"unknown","problems":[],
-        "error":null"#,
+        "failed_statuses":[],"error":null"#,
             $more,
             "}"
         )
