@@ -47,7 +47,7 @@ groups:
         expr: kvs_quorum_voter_copied > 0
         labels: { severity: critical }
         annotations:
-          summary: "{{ $labels.instance }} has met a copy of a voter"
+          summary: "{{ $labels.instance }} reports a copy of a voter"
           description: "Strong keys may have diverged. See \"A voter was copied\" in deploy/docs/RUNBOOKS.md."
 
       - alert: KvsVoterMissing

@@ -22,6 +22,7 @@ use super::messages::{Rpc, RpcFrame, RpcMessage, RpcReply};
 use super::route::Route;
 use super::{FETCH_WAIT, Peer, QuorumError, QuorumLink, QuorumShared};
 use crate::peer::{Link, Stream, StreamKind};
+use kvs_core::model::Member;
 use kvs_core::proto::quorum::{ConfigId, RequestKind, VoterRequest};
 use kvs_core::proto::wire;
 
@@ -249,6 +250,14 @@ impl QuorumLink {
                     RpcMessage::Health(health) => *peer.health.lock() = health,
                     RpcMessage::CatchUp(register, ballot) => {
                         shared.catch_up_with(peer, register, ballot);
+                    }
+                    RpcMessage::CopiedVoter { seed, name } => {
+                        // The calls that follow must not wait for the disk.
+                        if running.len() < RPCS_MAX && Member::check_name(&name).is_ok() {
+                            let shared = Arc::clone(shared);
+                            running
+                                .spawn(async move { shared.report_copied_voter(seed, name).await });
+                        }
                     }
                     RpcMessage::Call { number, .. } if running.len() >= RPCS_MAX => {
                         peer.enqueue(&RpcMessage::Reply(number, RpcReply::Declined));

@@ -71,6 +71,12 @@ pub(super) enum RpcMessage {
     /// The receiver lacks the state with this ballot, which is so large that it has to
     /// [fetch](super::catch_up) it. Needs protocol 11.
     CatchUp(Register, Ballot),
+    /// Two processes have run as this voter. Needs protocol 14.
+    CopiedVoter {
+        /// Identifies the generation in which that happened. Two rival foundings can share a number.
+        seed: u64,
+        name: String,
+    },
 }
 
 /// Its format is frozen.

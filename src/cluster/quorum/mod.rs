@@ -10,9 +10,11 @@
 //! - `catch_up` fetches the large states that this voter has missed.
 //! - `route` chooses where a request is decided, from what `health` knows of the voters.
 //! - `voters` founds the quorum, changes its configuration and keeps this node's vote in order.
+//! - `divergence` reports a copy of a voter to every member.
 
 mod catch_up;
 mod channel;
+mod divergence;
 mod forward;
 mod health;
 mod list;
@@ -41,6 +43,7 @@ use crate::peer::Link;
 use catch_up::{SENDING_BYTES_MAX, Staging, WantedRegisters};
 use channel::Channel;
 pub use channel::ChannelError;
+use divergence::COPIED_VOTER_PROTOCOL;
 use forward::PendingRpcs;
 use kvs_core::model::{Key, Member, NodeId, Receipt, Record, Timestamp};
 use kvs_core::proto::quorum::{
@@ -258,11 +261,13 @@ impl Quorum {
         let run = async move {
             let guard = guard;
             let QuorumLink { shared, peer } = &guard.0;
+            let takes_reports = link.protocol() >= COPIED_VOTER_PROTOCOL;
             tokio::select! {
                 biased;
                 never = shared.run_request_sender(&*link, peer, backlog) => never,
                 never = shared.run_rpc_sender(&*link, peer, outbox) => never,
                 never = shared.run_health_sender(peer) => never,
+                never = shared.run_divergence_sender(peer), if takes_reports => never,
                 never = shared.run_catch_ups(&*link, peer) => never,
             }
         };

@@ -11,10 +11,11 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::divergence::explain_divergence;
 use super::messages::{Rpc, RpcReply};
 use super::{FETCH_WAIT, Quorum, QuorumError, QuorumShared, REGISTERS_AT_ONCE};
+use kvs_core::model::NodeId;
 use kvs_core::model::status::{NamedVoter, QuorumStatus, VoterState};
-use kvs_core::model::{Member, NodeId};
 use kvs_core::proto::quorum::{
     Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, VoterStatus, majority_of,
 };
@@ -121,23 +122,6 @@ impl Quorum {
             .set(gauge(all.iter().filter(votes).filter(|it| !self.0.is_unfit(it.id)).count()));
         metrics.quorum_registers_lost.set(gauge(store.votes().lost_registers()));
         metrics.quorum_voter_copied.set(store.votes().copied_voter().is_some().into());
-    }
-
-    /// Two processes are running with the id of `member`. If that is a voter's id, this reports that
-    /// strong keys may have diverged.
-    pub(crate) async fn on_duplicate_node(&self, member: &Member) {
-        let votes = self.0.store.votes();
-        if votes.view().config.names(member.id) {
-            tracing::error!("{}", explain_divergence(&member.name));
-            if let Err(error) = votes.note_copied_voter(member.name.clone()).await {
-                tracing::warn!(%error, "this report will not outlast a restart");
-            }
-        }
-    }
-
-    /// Says why strong keys may have diverged, if this node knows of a reason.
-    pub fn divergence(&self) -> Option<String> {
-        self.0.store.votes().copied_voter().map(|name| explain_divergence(&name))
     }
 
     /// Makes the named nodes the voters, and returns once all of them vote. The names must pass
@@ -251,13 +235,6 @@ impl Quorum {
         }
         Err(QuorumError::OutcomeUnknown)
     }
-}
-
-fn explain_divergence(voter: &str) -> String {
-    format!(
-        "strong keys may have diverged, because two processes have run as the voter {voter}; see \
-         \"A voter was copied\" in deploy/docs/RUNBOOKS.md"
-    )
 }
 
 fn concurrent_change_error() -> QuorumError {
@@ -488,7 +465,7 @@ impl QuorumShared {
                 sleep(RETRY_DELAY).await;
             }
         }
-        if let Some(name) = self.store.votes().copied_voter() {
+        if let Some((_, name)) = self.store.votes().copied_voter() {
             tracing::error!("{}", explain_divergence(&name));
         }
         let mut may_regain_at = self.clock.instant();

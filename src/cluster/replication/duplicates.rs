@@ -4,47 +4,95 @@
 //! without knowing what the voter has promised. So if two processes have the same name, the process
 //! that is already connected keeps the name for as long as it answers. The other one stops as soon
 //! as it learns of its rejection.
+//!
+//! A restart also shows two processes with one name, and their links can come up in any order. So a
+//! process is only rejected once each of the two was heard after the other had been met.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::PeerConnection;
 use super::shared::Shared;
-use super::timing::SHORT_PAUSE;
-use crate::peer::{Closed, Link};
+use super::stream::send;
+use super::timing::{SHORT_PAUSE, SLOW};
+use crate::peer::{Closed, Link, StreamKind};
 use kvs_core::model::{Member, NodeId, Timestamp};
+use kvs_core::proto::wire::Push;
 
 /// How many processes are remembered.
 const PROCESSES_MAX: usize = 1024;
 
-/// The processes that this one has been connected to, by their ids and starts, in that order.
+/// A link that is not in use yet.
+pub(super) struct NewLink {
+    pub(super) link: Arc<dyn Link>,
+    /// Whether this node dialed.
+    pub(super) is_dialed: bool,
+    /// When its process was last known to run. It may have stopped while the link has waited.
+    pub(super) heard_at: Instant,
+}
+
+/// The processes that this one has been connected to, by their ids and starts, each with when it was
+/// met.
 #[derive(Default)]
-pub(super) struct Processes(VecDeque<(NodeId, Timestamp)>);
+pub(super) struct Processes(VecDeque<((NodeId, Timestamp), Instant)>);
 
 impl Processes {
-    pub(super) fn insert(&mut self, peer: &Member) {
-        if self.position(peer).is_none() {
+    pub(super) fn insert(&mut self, peer: &Member, heard_at: Instant) {
+        if self.met_at(peer).is_none() {
             if self.0.len() == PROCESSES_MAX {
                 self.0.pop_front();
             }
-            self.0.push_back((peer.id, peer.started_at));
+            self.0.push_back(((peer.id, peer.started_at), heard_at));
         }
     }
 
     /// Whether the `new` link is from a process that was out of reach while its `copy` connected.
     pub(super) fn is_original(&self, new: &dyn Link, copy: &PeerConnection) -> bool {
-        let positions = self.position(new.peer()).zip(self.position(copy.peer()));
+        let met_at = self.met_at(new.peer()).zip(self.met_at(copy.peer()));
         // At the same address, it is a late handshake of a process that has been restarted.
         new.peer().id == copy.peer().id
             && !new.peer().shares_address(copy.peer())
-            && positions.is_some_and(|(new, copy)| new < copy)
+            && met_at.is_some_and(|(new, copy)| new < copy)
     }
 
-    fn position(&self, peer: &Member) -> Option<usize> {
-        self.0.iter().position(|met| *met == (peer.id, peer.started_at))
+    /// Whether the `new` process still ran after the `old` one had started. If not, the connected
+    /// process may be its restart.
+    pub(super) fn has_run_since(&self, new: &NewLink, old: &PeerConnection) -> bool {
+        self.met_at(old.peer()).is_none_or(|at| new.heard_at >= at + in_transit(&*new.link))
     }
+
+    fn met_at(&self, peer: &Member) -> Option<Instant> {
+        self.0.iter().find(|(met, _)| *met == (peer.id, peer.started_at)).map(|(_, at)| *at)
+    }
+}
+
+/// For how long packets may still arrive from a process that has crashed.
+fn in_transit(link: &dyn Link) -> Duration {
+    SHORT_PAUSE + 2 * link.round_trip()
+}
+
+/// Sends a heartbeat on a `new` link, and returns the link if its process answers. Otherwise this
+/// closes the link. A process that is only slow then dials again.
+pub(super) async fn probe(shared: Arc<Shared>, new: NewLink) -> Option<NewLink> {
+    let link = &*new.link;
+    sleep(in_transit(link)).await;
+    let (asked_at, received) = (shared.clock.instant(), link.received());
+    let answer = async {
+        let mut stream = link.open(StreamKind::Push).await.ok()?;
+        send(&mut stream, &Push::Heartbeat).await.ok()?;
+        while link.received() == received {
+            sleep(SHORT_PAUSE / 10).await;
+        }
+        Some(())
+    };
+    if timeout(SLOW + 4 * link.round_trip(), answer).await != Ok(Some(())) {
+        link.close(Closed::Lost);
+        return None;
+    }
+    Some(NewLink { heard_at: asked_at, ..new })
 }
 
 /// Returns the connection of another process that has the name of `peer`.
@@ -69,8 +117,7 @@ pub(super) async fn may_take_over(
     old: &Arc<PeerConnection>,
     new: &dyn Link,
 ) -> bool {
-    // What is still on its way may have been sent before a crash.
-    sleep(SHORT_PAUSE + 2 * old.round_trip()).await;
+    sleep(in_transit(&*old.link)).await;
     let received = old.link.received();
     old.heartbeat_due.notify_one();
     loop {

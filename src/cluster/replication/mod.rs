@@ -52,6 +52,7 @@ use crate::peer::{Closed, Dialer, Link};
 use crate::quorum::Quorum;
 use bootstrap::{Bootstrap, Candidate};
 use dial::Dials;
+use duplicates::NewLink;
 use kvs_core::model::member::{
     Connected, Found, PeerStatus, Reach, SeedAnswer, StoreSummary, SyncResult,
 };
@@ -192,10 +193,10 @@ impl Replication {
                     let members = self.members.borrow().clone();
                     peers.on_members_changed(&members);
                 }
-                Some(link) = self.incoming.recv() => peers.add_connection(link, false),
-                Some(link) = peers.dials.next_link() => peers.add_connection(link, true),
+                Some(link) = self.incoming.recv() => peers.on_link(link, false),
+                Some(link) = peers.dials.next_link() => peers.on_link(link, true),
                 Some(ended) = peers.contenders.join_next() => match ended {
-                    Ok(Some((link, is_dialed))) => peers.add_connection(link, is_dialed),
+                    Ok(Some(new)) => peers.add_connection(new),
                     ended => log_panic(ended),
                 },
                 Some(found) = self.found.recv() => peers.dials.on_found(found),
@@ -255,8 +256,8 @@ async fn publish_connected(shared: Arc<Shared>) {
 struct Peers {
     /// The other members that are up.
     up: BTreeMap<NodeId, Member>,
-    /// New connections that wait for a duplicate to go, each with whether this node dialed.
-    contenders: JoinSet<Option<(Arc<dyn Link>, bool)>>,
+    /// New links that wait because another process has their name.
+    contenders: JoinSet<Option<NewLink>>,
     met: duplicates::Processes,
     /// Whether [`Self::start_serving`] was called.
     is_starting: bool,
@@ -293,23 +294,32 @@ impl Peers {
         interval.mul_f64(self.rng.random_range(0.75..1.25))
     }
 
+    /// Takes a link whose handshake has just ended.
+    fn on_link(&mut self, link: Arc<dyn Link>, is_dialed: bool) {
+        self.add_connection(NewLink { link, is_dialed, heard_at: self.shared.clock.instant() });
+    }
+
     /// Starts using a new connection. It replaces any other to the same member, unless the two have
     /// crossed. Then both ends keep the one that the lesser id dialed.
-    fn add_connection(&mut self, link: Arc<dyn Link>, is_dialed: bool) {
-        let shared = &self.shared;
+    fn add_connection(&mut self, new: NewLink) {
+        let (shared, link) = (&self.shared, &*new.link);
         if link.peer().name == shared.me.name {
             // Only a third member can tell which of the two came first.
             return link.close(Closed::Lost);
         }
         if let Some(old) = duplicates::duplicate_peer(shared, link.peer()) {
-            if self.met.is_original(&*link, &old) {
+            let is_original = self.met.is_original(link, &old);
+            let is_contested = is_original || !duplicates::is_gone(&old, link);
+            if is_contested && !self.met.has_run_since(&new, &old) {
+                self.contenders.spawn(duplicates::probe(shared.clone(), new));
+                return;
+            }
+            if is_original {
                 self.tasks.spawn(duplicates::reject_duplicate(shared, &*old.link, link.peer()));
-            } else if !duplicates::is_gone(&old, &*link) {
+            } else if is_contested {
                 let shared = shared.clone();
                 self.contenders.spawn(async move {
-                    duplicates::may_take_over(&shared, &old, &*link)
-                        .await
-                        .then_some((link, is_dialed))
+                    duplicates::may_take_over(&shared, &old, &*new.link).await.then_some(new)
                 });
                 return;
             }
@@ -317,6 +327,7 @@ impl Peers {
                 old.link.close(Closed::Lost);
             }
         }
+        let NewLink { link, is_dialed, heard_at } = new;
         let connection = Arc::new(shared.new_connection(link, is_dialed));
         let peer = connection.peer();
         let old = shared.connections().get(peer.id).cloned();
@@ -333,7 +344,7 @@ impl Peers {
             return connection.link.close(Closed::Lost);
         }
         tracing::debug!(peer = %peer.name, is_dialed, "connected");
-        self.met.insert(peer);
+        self.met.insert(peer, heard_at);
         // Insert before closing. If the old connection ended while it was still listed, it would
         // fail the peer's orders.
         shared.connections().insert(connection.clone());

@@ -167,7 +167,7 @@ metrics! {
     quorum_voters_voting: Gauge,
     /// Registers for which this voter has found that acknowledged writes are missing from the votes.
     quorum_registers_lost: Gauge,
-    /// 1 if this member has met a copy of a voter, so that strong keys may have diverged.
+    /// 1 if any member has met a copy of a voter, so that strong keys may have diverged.
     quorum_voter_copied: Gauge,
 }
 

@@ -46,7 +46,7 @@ pub(crate) const MACHINE_WAS_RIGHT: &str = "machine_was_right";
 /// On a site, the number of times that keys have left it since its files were last wiped. Releases
 /// before 0.6.0 have neither counted nor wiped.
 pub(crate) const UNWIPED: &str = "unwiped";
-/// The seed of the quorum's generation in which this member has met a copy of a voter, and the
+/// The seed of the quorum's generation in which some member has met a copy of a voter, and the
 /// voter's name. Releases before 0.5.0 ignore it.
 pub(crate) const COPIED_VOTER: &str = "copied_voter";
 pub(crate) const SYSTEM: &str = "system";

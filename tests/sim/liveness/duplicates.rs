@@ -1,6 +1,7 @@
 //! A second process with a member's name. The network checks in every run that a process takes no
 //! part in the quorum once it has learnt of its rejection.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use kvs_server::node::NodeError;
@@ -42,6 +43,10 @@ impl Run {
         self.world.network().uncut(from_original);
     }
 
+    fn all_members(&self) -> Vec<usize> {
+        (0..self.members()).collect()
+    }
+
     async fn writes(&self, slot: usize) -> bool {
         self.up(slot).quorum.write(put("strong/a", 1, Lifetime::Unbounded), None).await.is_ok()
     }
@@ -67,7 +72,8 @@ fn a_voter_stops_at_once_if_a_member_prefers_its_copy() {
     with_cluster(async |run| {
         run.meet_copy_first().await;
         run.check_is_rejected(1, 2).await;
-        assert_eq!(run.reports_of_copies(), [0]);
+        let reports = run.reports_of_copies();
+        assert!(reports.contains(&0) && reports.contains(&2), "{reports:?}");
     });
 }
 
@@ -144,4 +150,91 @@ fn a_voter_that_moves_to_another_machine_is_not_reported_as_a_copy() {
             assert_eq!(run.reports_of_copies(), [0; 0]);
         });
     }
+}
+
+#[test]
+fn a_voter_that_moves_twice_in_a_moment_is_not_reported_as_a_copy() {
+    for steps in [1, 3, 6, 12] {
+        with_cluster(async |run| {
+            let spare = run.spare();
+            run.crash(1);
+            run.duplicate(1, true);
+            run.pass(steps * STEP).await;
+            run.crash(spare);
+            let nodes = &mut run.world.nodes;
+            nodes[1].disk = Arc::new(nodes[spare].disk.copy(nodes[1].disk.host.clone()));
+            run.start_now(1);
+            run.pass(20 * SECOND).await;
+            assert_eq!(run.reports_of_copies(), [0; 0], "after {steps} steps");
+            assert!(run.writes(1).await);
+        });
+    }
+}
+
+#[test]
+fn a_copy_that_has_just_stopped_is_reported() {
+    // The copy waits for the name during the short pause, and gets it during the long one.
+    for pause in [5 * STEP, 10 * SECOND] {
+        with_cluster(async |run| {
+            run.world.network().set_paused(1, true);
+            run.duplicate(1, true);
+            run.pass(pause).await;
+            run.crash(run.spare());
+            run.world.network().set_paused(1, false);
+            run.pass(10 * SECOND).await;
+            assert_eq!(run.reports_of_copies(), run.all_members(), "after {pause:?}");
+        });
+    }
+}
+
+#[test]
+fn a_copy_that_starts_together_with_the_original_is_reported() {
+    with_cluster(async |run| {
+        run.crash(1);
+        run.start_now(1);
+        // Two processes that start in the same microsecond would pass for one.
+        sleep(STEP / 10).await;
+        run.duplicate(1, true);
+        run.pass(2 * SECOND).await;
+        assert!(run.world.network().rejection(run.spare()).is_some());
+        run.pass(2 * SECOND).await;
+        assert_eq!(run.reports_of_copies(), run.all_members());
+    });
+}
+
+#[test]
+fn a_member_that_was_away_learns_of_a_copy_but_cannot_report_it_after_a_recovery() {
+    with_cluster(async |run| {
+        run.crash(2);
+        run.duplicate(1, true);
+        run.pass(5 * SECOND).await;
+        run.start_now(2);
+        run.pass(5 * SECOND).await;
+        assert_eq!(run.reports_of_copies(), run.all_members());
+
+        let cut = run.world.network().cut(run.world.ways(|a, b| a == 2 || b == 2));
+        run.pass(GRACE).await;
+        let names = ["n0".to_owned()];
+        run.up(0).quorum.recover(&names, true, || async { Ok(()) }).await.expect("it is up");
+        run.pass(SECOND).await;
+        assert_eq!(run.reports_of_copies(), [2]);
+        run.world.network().uncut(cut);
+        run.pass(GRACE).await;
+        assert_eq!(run.reports_of_copies(), [0; 0]);
+    });
+}
+
+#[test]
+fn a_member_of_an_older_release_is_not_sent_the_report_of_a_copy() {
+    with_cluster(async |run| {
+        run.crash(2);
+        run.duplicate(1, true);
+        run.pass(5 * SECOND).await;
+        run.world.network().set_older(2);
+        run.start_now(2);
+        run.pass(10 * SECOND).await;
+        let reports = run.reports_of_copies();
+        assert!(reports.contains(&0) && !reports.contains(&2), "{reports:?}");
+        assert!(run.writes(2).await);
+    });
 }

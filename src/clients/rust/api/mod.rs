@@ -507,7 +507,7 @@ pub struct Node {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub damage: Option<String>,
-    /// Present if this member has met a copy of a voter, so that strong keys may have diverged. It
+    /// Present if any member has met a copy of a voter, so that strong keys may have diverged. It
     /// stays until the quorum is recovered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]

@@ -197,22 +197,23 @@ impl Votes<'_> {
         self.state().foreign.get().cloned()
     }
 
-    /// Notes that two processes may have voted as the voter `name`.
+    /// Notes that two processes may have voted as the voter `name`, in the generation of the quorum
+    /// that has this `seed`.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error. The note then lasts only until a restart.
-    pub async fn note_copied_voter(self, name: String) -> Result<(), WriteError> {
-        let note = (self.view().config.seed, name);
+    pub async fn note_copied_voter(self, seed: u64, name: String) -> Result<(), WriteError> {
+        let note = (seed, name);
         let encoded = meta::encode(&note);
         *self.state().copied_voter.lock() = Some(note);
         self.store.put_meta(meta::COPIED_VOTER, encoded).await
     }
 
-    /// The name that [`Self::note_copied_voter`] was last given in this generation of the quorum. A
+    /// What [`Self::note_copied_voter`] was last given, if that is about the present generation. A
     /// recovery writes all strong keys again, and so ends any divergence.
-    pub fn copied_voter(self) -> Option<String> {
-        let (seed, name) = self.state().copied_voter.lock().clone()?;
-        (seed == self.view().config.seed).then_some(name)
+    pub fn copied_voter(self) -> Option<(u64, String)> {
+        let note = self.state().copied_voter.lock().clone();
+        note.filter(|(seed, _)| *seed == self.view().config.seed)
     }
 
     /// The number of registers that lack writes which were chosen.
