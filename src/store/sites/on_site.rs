@@ -17,7 +17,7 @@ use crate::shared::Shared;
 use crate::types::Causal;
 use kvs_core::model::{Content, Key, Share, SiteScope};
 use kvs_core::proto::context::CausalContext;
-use kvs_core::proto::site::{Difference, Removal};
+use kvs_core::proto::site::{Difference, HeldRecord, Removal};
 
 /// What is left to do after a site has applied its hub's decisions.
 #[derive(Debug, Default)]
@@ -28,8 +28,8 @@ pub struct HubMergeResult {
     pub newer: Vec<Key>,
     /// One such key that the site may no longer write.
     pub waiting: Option<Key>,
-    /// Whether the site keeps another node's record that the hub does not have yet.
-    pub hub_lacks_record: bool,
+    /// Other nodes' records that the site keeps, because the hub has sent an older one or none.
+    pub kept: Vec<HeldRecord>,
     /// Whether something was left out because the disk is low.
     pub is_full: bool,
 }
@@ -84,7 +84,7 @@ pub(crate) fn merge_from_hub(
         match ours {
             Some(ours) if share.may_push(&key, ours) => result.newer.push(key),
             Some(ours) if share.owns(ours.dot.actor) => result.waiting = Some(key),
-            _ => result.hub_lacks_record = true,
+            _ => result.kept.extend(ours.map(|ours| HeldRecord::of(key, ours))),
         }
         return Ok(());
     }

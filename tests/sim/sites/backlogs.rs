@@ -153,3 +153,65 @@ fn brief_contacts_complete_a_value_in_each_lane() {
         });
     }
 }
+
+impl Pair {
+    async fn behind_link_of(kbit: u32) -> Self {
+        Self::start(Location { rate: Some(Rate::kbit(kbit, SECOND / 2)), ..Location::default() })
+            .await
+    }
+
+    async fn delete_on_hub(&self, key: Key) {
+        let write = Write { key, change: Change::Delete, conditions: Vec::new(), uuid: None };
+        self.fleet.store(HUB).expect("it is up").write(write).await.expect("the disk is good");
+    }
+
+    /// Orders a session at once, and returns its error when it is over.
+    fn begin_sync(&self) -> tokio::task::JoinHandle<Option<String>> {
+        let site = self.fleet.sites[&SITE].site.clone();
+        tokio::spawn(async move { site.sync().await.expect("it is connected").error })
+    }
+}
+
+#[test]
+fn a_push_that_overtakes_a_download_does_not_make_the_hub_look_behind() {
+    in_virtual_time(1, async {
+        let mut pair = Pair::behind_link_of(2_000).await;
+        for _ in 0..5 {
+            let key = pair.put(HUB, 200_000).await;
+            let sync = pair.begin_sync();
+            sleep(SECOND / 2).await;
+            pair.delete_on_hub(key).await;
+            assert_eq!(sync.await.expect("no panic"), None);
+            sleep(2 * SECOND).await;
+        }
+    });
+}
+
+#[test]
+fn a_push_that_overtakes_a_comparison_does_not_make_the_hub_look_behind() {
+    in_virtual_time(1, async {
+        let mut pair = Pair::behind_link_of(256).await;
+        let cut = pair.fleet.cut(&[SITE], &[HUB]);
+        // Both ends give up the connection, so the next one has to compare.
+        sleep(90 * SECOND).await;
+        for _ in 0..20 {
+            pair.put(HUB, 4_000).await;
+        }
+        pair.fleet.network().uncut(cut);
+        let deadline = Instant::now() + 120 * SECOND;
+        while !pair.fleet.sites[&SITE].site.status().is_connected {
+            assert!(Instant::now() < deadline, "the site does not return");
+            sleep(STEP).await;
+        }
+        // The hub answers from the first key on, so the deletes cross its answers.
+        while !pair.fleet.sites[&SITE].site.status().is_up_to_date {
+            assert!(Instant::now() < deadline, "the site does not catch up");
+            sleep(2 * STEP).await;
+            if let Some(key) = pair.written.pop() {
+                pair.delete_on_hub(key).await;
+            }
+            assert_eq!(pair.fleet.sites[&SITE].site.status().error, None);
+        }
+        assert!(pair.written.len() < 10, "the comparison was too quick to be overtaken");
+    });
+}

@@ -22,7 +22,9 @@ use crate::site::{HANDOVER_WAIT, LinkError, clock_skew_reason, receive, send, sh
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Share, SiteScope, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
-use kvs_core::proto::site::{CloseReason, Difference, HubResponse, Progress, SiteRequest, Welcome};
+use kvs_core::proto::site::{
+    CloseReason, Difference, HeldRecord, HubResponse, Progress, SiteRequest, Welcome,
+};
 use kvs_store::ClockReading;
 
 /// How long after a hub has announced its stop a request may wait for the next hub.
@@ -273,12 +275,13 @@ impl Connection {
         }
     }
 
-    /// Applies the hub's decisions, and queues what follows from them. If they were `compared`, and
-    /// not merely pushed, a newer record on the site means that the hub lacks it.
+    /// Applies the hub's decisions, and queues what follows from them. If they answer a request, and
+    /// were not merely pushed, `listed` has the records that the site named in the request. A newer
+    /// record on the site then means that the hub lacks it.
     pub(super) async fn merge_from_hub(
         &self,
         differences: Vec<Difference>,
-        compared: bool,
+        listed: Option<&[HeldRecord]>,
     ) -> Result<(), LinkError> {
         let count = differences.iter().filter(|it| it.held.is_some()).count() as u64;
         let store = self.site.store();
@@ -290,19 +293,20 @@ impl Connection {
         self.count_records("received", count);
         self.update_work(|work| {
             work.traffic.records_received += count;
-            work.owes_session |= !compared && !followed.lacking.is_empty();
+            work.owes_session |= listed.is_none() && !followed.lacking.is_empty();
             for (key, size) in followed.lacking {
                 work.downloads.lacking[self.lane(size)].push(key);
             }
             if followed.is_full {
                 work.pacer.on_error(SyncError::DiskFull);
             }
-            if compared {
+            if let Some(listed) = listed {
                 work.to_push.extend(followed.newer);
                 if let Some(key) = followed.waiting {
                     work.pacer.on_error(SyncError::OutOfScope(key));
                 }
-                if followed.hub_lacks_record {
+                // Any other record has come from this hub since, and has overtaken the answer.
+                if followed.kept.iter().any(|kept| listed.contains(kept)) {
                     work.pacer.on_error(SyncError::HubBehind);
                 }
             }

@@ -7,7 +7,7 @@ use super::connection::{Connection, Requests};
 use crate::lanes::Lane;
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
-use kvs_core::model::{Dot, Key};
+use kvs_core::model::Key;
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::context::Run;
 use kvs_core::proto::site::{
@@ -35,7 +35,7 @@ pub(super) async fn receive_messages(
         match message {
             HubMessage::Records(offers) => {
                 connection
-                    .merge_from_hub(offers.into_iter().map(Difference::from).collect(), false)
+                    .merge_from_hub(offers.into_iter().map(Difference::from).collect(), None)
                     .await?;
                 send(stream, &SiteMessage::Ack).await?;
             }
@@ -85,15 +85,15 @@ pub(super) async fn run_pull(connection: &Connection, lane: Lane) -> Result<Infa
                 let Some(key) = connection.work().downloads.lacking[lane].take() else { continue };
                 let held = connection.site.store().shared_ranges().offer(key.clone(), 0).await?;
                 let holding = held.map(|it| HeldRecord::of(it.key, &it.header));
-                asked.push_back((key.clone(), holding.as_ref().map(|it| it.dot)));
+                asked.push_back((key.clone(), holding.clone()));
                 let has = std::mem::take(&mut progress);
                 requests.send(&SiteRequest::Fetch(key, holding, has)).await?;
             }
             response = requests.receive() => match response? {
                 HubResponse::Chunk(chunk) => connection.work().downloads.incoming[lane].append(&chunk),
                 HubResponse::Fetched(difference) => {
-                    let (key, dot) = asked.pop_front().ok_or_else(LinkError::unexpected)?;
-                    store_fetched(connection, lane, &key, dot, difference).await?;
+                    let (key, held) = asked.pop_front().ok_or_else(LinkError::unexpected)?;
+                    store_fetched(connection, lane, &key, held, difference).await?;
                 }
                 _ => return Err(LinkError::unexpected()),
             },
@@ -105,7 +105,7 @@ async fn store_fetched(
     connection: &Connection,
     lane: Lane,
     key: &Key,
-    held: Option<Dot>,
+    held: Option<HeldRecord>,
     difference: Option<Box<Difference>>,
 ) -> Result<(), LinkError> {
     let arrived = std::mem::take(&mut connection.work().downloads.incoming[lane]);
@@ -117,8 +117,8 @@ async fn store_fetched(
                 connection.work().pacer.value_missed();
             }
         }
-        connection.merge_from_hub(vec![*difference], true).await?;
-    } else if let Some(dot) = held {
+        connection.merge_from_hub(vec![*difference], Some(held.as_slice())).await?;
+    } else if let Some(HeldRecord { dot, .. }) = held {
         // The hub has the same record, which is as good as an acknowledgement.
         connection.site.store().site().mark_sent(Run(dot, dot).into()).await?;
     }

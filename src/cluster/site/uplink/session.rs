@@ -254,16 +254,26 @@ impl Session<'_> {
             let described = described?;
             connection.work().downloads.ranges = ranges;
             let mut asked: VecDeque<_> = described.iter().map(|(range, _)| range.clone()).collect();
+            let mut listed = Vec::new();
+            for (_, inventory) in &described {
+                if let Inventory::Records(records) = inventory {
+                    listed.extend_from_slice(records);
+                }
+            }
             self.ask(&SiteRequest::Compare(described)).await?;
             while !asked.is_empty() {
-                self.apply_compared(&mut asked).await?;
+                self.apply_compared(&mut asked, &listed).await?;
             }
             bytes_max = REQUEST_BYTES_MAX.min(2 * bytes_max);
         }
     }
 
     /// Applies the next parts of an answer, and takes what they settle off the list.
-    async fn apply_compared(&mut self, asked: &mut VecDeque<KeyRange>) -> Result<(), LinkError> {
+    async fn apply_compared(
+        &mut self,
+        asked: &mut VecDeque<KeyRange>,
+        listed: &[HeldRecord],
+    ) -> Result<(), LinkError> {
         let mut all = Compared::default();
         let mut parts = 0;
         let mut next = Some(self.requests.receive().await);
@@ -279,7 +289,7 @@ impl Session<'_> {
                 next = self.requests.receive().now_or_never();
             }
         }
-        self.connection.merge_from_hub(all.differences, true).await?;
+        self.connection.merge_from_hub(all.differences, Some(listed)).await?;
         let ranges = &mut self.connection.work().downloads.ranges;
         for differs in all.differs {
             let range = asked.pop_front().ok_or_else(LinkError::unexpected)?;
