@@ -239,7 +239,7 @@ spawn_node() {
     home=$(node_dir "$1")
     rm -f "$home/ready"
     # setsid shields the node from Ctrl-C in this terminal. It must not inherit our lock, fd 9.
-    KVS_ANONYMOUS_SCOPES=admin setsid "$bin" serve --config "$home/kvs.toml" \
+    KVS_ANONYMOUS_SCOPES='admin' setsid "$bin" serve --config "$home/kvs.toml" \
         </dev/null >"$home/ready" 2>>"$home/log" 9>&- &
     pid=$!
     printf '%s\n' "$pid" >"$home/pid"

@@ -214,7 +214,8 @@ run_upgrade() {
     [[ ${KVS_TEST_OLDEST_BIN:-} ]] || build_old "$oldest_release" || return 1
     local -x KVS_TEST_OLDEST_BIN=${KVS_TEST_OLDEST_BIN:-$releases/$oldest_release/kvs}
     slow_tests cluster::upgrade:: cluster::wait_for_copies::nodes_of \
-        cluster::site_changes::the_previous fleet::overlay::works_beside fleet::statuses::a_status_moves || return 1
+        cluster::site_changes::the_previous fleet::overlay::works_beside fleet::statuses::a_status_moves \
+        hostile::wiped::a_prefix_that_leaves_a_site_during || return 1
 
     prepare_pytest
     prepare_clients

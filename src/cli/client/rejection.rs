@@ -36,7 +36,8 @@ pub(super) fn read_rejection(
         }
     };
     if let Some(wait) = retry_after {
-        message = format!("{message}; try again in {} s", wait.as_secs());
+        let reason = message.trim_end_matches("; try again");
+        message = format!("{reason}; try again in {} s", wait.as_secs());
     }
     ErrorResponse {
         status,

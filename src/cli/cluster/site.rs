@@ -57,7 +57,7 @@ pub(crate) enum SiteCommand {
     /// Change a site's prefixes, hubs or quota. Each option replaces the whole list that it names
     ///
     /// Settings that you leave out stay as they are. If you take read access away, the site stops
-    /// serving those keys, but does not wipe them from its disk. If you take write access away,
+    /// serving those keys, and wipes their values from its files. If you take write access away,
     /// unsent writes to those keys wait on the site until you restore the access or pass
     /// --accept-loss.
     Set {

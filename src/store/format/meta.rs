@@ -46,6 +46,8 @@ pub(crate) const MACHINE_WAS_RIGHT: &str = "machine_was_right";
 /// On a site, the number of times that keys have left it since its files were last wiped. Releases
 /// before 0.6.0 have neither counted nor wiped.
 pub(crate) const UNWIPED: &str = "unwiped";
+/// The date of the terms for which [`UNWIPED`] holds. It falls behind during a rollback.
+pub(crate) const UNWIPED_TERMS: &str = "unwiped_terms";
 /// The seed of the quorum's generation in which some member has met a copy of a voter, and the
 /// voter's name. Releases before 0.5.0 ignore it.
 pub(crate) const COPIED_VOTER: &str = "copied_voter";
@@ -134,6 +136,7 @@ pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     check.meta::<Duration>(MACHINE_AHEAD);
     check.meta::<bool>(MACHINE_WAS_RIGHT);
     check.meta::<u64>(UNWIPED);
+    check.meta::<Timestamp>(UNWIPED_TERMS);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
         check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);
     }

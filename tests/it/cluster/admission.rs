@@ -122,6 +122,9 @@ async fn a_cluster_that_starts_from_a_backup_is_closed() {
     first.client.put("/kv/strong/app/flag", "on").await.expect(201);
     shop.reads("/kv/strong/app/flag", "on").await;
     is_refused(&narrowed, "newer settings").await;
+    run(&["site", "set", "narrowed", "--quota", "1MiB"]).failed(1, &["--read or --write"]);
+    run(&["site", "set", "narrowed", "--read", "other"]).expect(0);
+    run(&["site", "set", "narrowed", "--quota", "1MiB"]).expect(0);
     stolen.client.get("/kv/app/secret").await.expect(404);
 
     let join = run(&["site", "add", "new", "--read", "app"]).expect(0).text();

@@ -91,7 +91,8 @@ async fn a_second_process_with_a_running_name_exits_and_stays_out_until_it_is_re
     cluster.nodes[1].stop().await;
     place.start_in_vain().failed(2, &["sent away", "kvs repair"]);
     kvs(["repair", "--data-dir", place.data_dir().to_str().expect("text")]).expect(0);
-    let successor = place.start().await;
+    let mut successor = place.start().await;
+    successor.place.bear(DIVERGED);
     assert_ne!(successor.id, cluster.nodes[1].id);
     successor.sees_all_vote().await;
     successor.reads("/kv/strong/a", "y").await;

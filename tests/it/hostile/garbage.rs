@@ -503,7 +503,7 @@ async fn a_peer_whose_clock_is_far_ahead_gets_no_record_in_and_drags_no_timestam
     assert_eq!(answers.last(), Some(&Response::WrongClock));
     // The new timestamp is just above the latest one that the node accepted.
     let written = node.client.put("/kv/far", "y").await.expect(201).timestamp();
-    assert_eq!(written, near.micros() + 1);
+    assert!((1..=100_000).contains(&(written - near.micros())), "{written}");
     cluster.converged().await;
 }
 

@@ -90,6 +90,26 @@ impl Hub {
         }))
     }
 
+    /// Fails if the site may have a narrower scope than the backup that the cluster was started from.
+    /// Any change makes the hubs' terms the newest, and would give the site those prefixes back.
+    pub(super) async fn check_scope_is_current(&self, site: &SiteRecord) -> Result<(), SiteError> {
+        let Some(restored_at) = self.store().restored_at() else { return Ok(()) };
+        let changed_at = self.directory().authenticate(site.key).ok().map(|(_, at)| at);
+        let record = site.clone();
+        let statuses =
+            self.read(move |hub| hub.statuses(&record)).await.map_err(WriteError::from)?;
+        let heard_at = statuses.iter().filter_map(|it| it.heard_at).max();
+        if changed_at.max(heard_at) > Some(restored_at) {
+            return Ok(());
+        }
+        Err(SiteError::Invalid(format!(
+            "the cluster was restored from a backup, which may give this site prefixes that you have \
+             taken away since; check them with `kvs site list {}`, and name them in this change, \
+             with --read or --write",
+            site.name
+        )))
+    }
+
     /// Lists the sites that a restore has closed, in the order of their names.
     ///
     /// # Errors

@@ -297,6 +297,10 @@ impl Hub {
                 loss_accepted_at: None,
             },
         };
+        if old.is_some() && change.read.is_none() && change.write.is_none() && change.key.is_none()
+        {
+            self.check_scope_is_current(&site).await?;
+        }
         let read = change.read.unwrap_or_else(|| site.scope.read().to_vec());
         let write = change.write.unwrap_or_else(|| site.scope.write().to_vec());
         site.scope = SiteScope::new(read, write).map_err(invalid)?;

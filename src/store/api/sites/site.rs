@@ -92,9 +92,10 @@ impl SiteSide<'_> {
             }
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
-            if old == Grant::default() {
-                batch.overlay.put_meta(meta::UNWIPED, &0_u64);
-            } else if old.terms.scope.prefixes().any(|it| !covers_prefix(&new.terms.scope, it)) {
+            if new != old && super::wipe::uncounted_terms(batch)?.is_none() {
+                batch.overlay.put_meta(meta::UNWIPED_TERMS, &new.terms.changed_at);
+            }
+            if old.terms.scope.prefixes().any(|it| !covers_prefix(&new.terms.scope, it)) {
                 // Even if no record is left to drop, the files may have values that were deleted.
                 request_wipe(batch);
             }

@@ -10,6 +10,7 @@ use crate::engine::{Family, StorageError};
 use crate::format::meta::{self, Grant};
 use crate::format::{Remembered, codec, requests};
 use crate::types::{OperationResult, WriteError};
+use kvs_core::model::Timestamp;
 use kvs_core::model::{Key, SiteScope};
 
 /// Lets the site drop the rest of a prefix first. It doubles after a failure, since a wipe is costly.
@@ -48,8 +49,9 @@ impl Maintenance {
 
     async fn wipe_if_due(&self, stop: CancellationToken) -> Result<(), WriteError> {
         // The writer answers only after the commit that has asked for the wipe.
-        let due = self.store.run(None, |batch| Ok(unwiped(batch)?)).await?;
-        if due == Some(0) {
+        let read = |batch: &mut WriteBatch<'_>| Ok((unwiped(batch)?, uncounted_terms(batch)?));
+        let (due, uncounted) = self.store.run(None, read).await?;
+        if due == 0 && uncounted.is_none() {
             return Ok(());
         }
         let mut next = Some(Vec::new());
@@ -62,6 +64,9 @@ impl Maintenance {
             let is_done = unwiped(batch)? == due;
             if is_done {
                 batch.overlay.put_meta(meta::UNWIPED, &0_u64);
+                if let Some(changed_at) = uncounted_terms(batch)? {
+                    batch.overlay.put_meta(meta::UNWIPED_TERMS, &changed_at);
+                }
             }
             Ok(is_done)
         });
@@ -72,10 +77,17 @@ impl Maintenance {
     }
 }
 
-/// See [`meta::UNWIPED`]. `None` if that is unknown.
-fn unwiped(batch: &mut WriteBatch<'_>) -> Result<Option<u64>, StorageError> {
-    let is_new = batch.overlay.meta::<Grant>(meta::GRANT)?.is_none();
-    Ok(batch.overlay.meta(meta::UNWIPED)?.or(is_new.then_some(0)))
+fn unwiped(batch: &mut WriteBatch<'_>) -> Result<u64, StorageError> {
+    Ok(batch.overlay.meta(meta::UNWIPED)?.unwrap_or_default())
+}
+
+/// The date of the site's terms, if a release that wipes nothing has accepted any since the last wipe.
+pub(super) fn uncounted_terms(
+    batch: &mut WriteBatch<'_>,
+) -> Result<Option<Timestamp>, StorageError> {
+    let changed_at = batch.overlay.meta::<Grant>(meta::GRANT)?.map(|it| it.terms.changed_at);
+    let counted = batch.overlay.meta(meta::UNWIPED_TERMS)?;
+    Ok(changed_at.filter(|at| Some(*at) != counted))
 }
 
 /// Removes the values outside the scope from some remembered responses, starting at `from`. A retry

@@ -207,7 +207,7 @@ impl Model {
 
     /// Whether a fast clock may have timestamped some records.
     fn has_skewed_writes(&self) -> bool {
-        self.latest > self.limit()
+        self.latest > self.limit().max(self.shared_to)
             || self.fastest_start.since(self.started_at()) > self.rules.clock_drift_max
     }
 
