@@ -222,6 +222,8 @@ run_upgrade() {
     # The old tests look for the Rust client's programs in examples/ next to the server.
     extract_source "$previous_release" && cp "$debug" "$work/source/kvs" &&
         ln -s "$releases/$previous_release" "$work/source/examples" || return 1
+    # This takes the upgrade step that opens the port of a node without token keys.
+    cp tests/e2e/rig/nodes.py "$work/source/tests/e2e/rig/" || return 1
     # The command line would be this build's, and the type checks use no server. Of the table's faults,
     # lost answers depend most on the server.
     "$work/source/tests/e2e/pytest.sh" "$work/source/kvs" programs -ra --basetemp "$work/pytest" \

@@ -172,6 +172,6 @@ async fn nodes_of_the_previous_release_count_as_copies() {
     for node in [&new, &shop] {
         write_all(node, &["--copies", "2", "--copies-wait", "1m"], 0);
     }
-    on(&old, &["put", "b", "x", "--copies", "2"]).failed(2, &["0.5.0"]);
-    old.client.get("/kv/b").await.expect(404);
+    on(&old, &["put", "b", "x", "--copies", "2", "--copies-wait", "1m"]).expect(0);
+    new.client.get("/kv/b").await.expect(200);
 }
