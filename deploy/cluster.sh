@@ -126,9 +126,22 @@ save() {
     sync "$2"
 }
 
+# Prints the inventory as kvs reads it: in UTF-8 without a mark, with plain spaces and line feeds. kvs
+# cannot do this for the script, because the inventory says where kvs is.
+inventory_text() {
+    case $(od -An -N2 -tx1 <"$inventory") in
+        ' ff fe' | ' fe ff') iconv -f UTF-16 -t UTF-8 ;;
+        *) cat ;;
+    esac <"$inventory" | LC_ALL=C sed '1s/^\xef\xbb\xbf//; s/\xc2\xa0/ /g; s/\r\(.\)/\n\1/g'
+}
+
 # drop NODE: takes the node out of the inventory.
 drop() {
-    sed -E -i --follow-symlinks "s/^[[:space:]]*(node|nat)[[:space:]]+${1//./\\.}[[:space:]]/#&/" "$inventory"
+    local file
+    file=$(realpath -- "$inventory")
+    inventory_text | sed -E "s/^[[:space:]]*(node|nat)[[:space:]]+${1//./\\.}[[:space:]]/#&/" >"$file.new"
+    chmod --reference="$file" "$file.new"
+    mv "$file.new" "$file"
 }
 
 # verify DIR: a link in a backup could make a restore send one of this machine's files to a host.
@@ -229,6 +242,7 @@ add_program() {
     [[ $file && $architecture =~ ^[a-z0-9_]+$ ]] || usage "$inventory: expected: program FILE [ARCHITECTURE]"
     [[ -z ${programs[$architecture]:-} ]] ||
         usage "$inventory: there is a program for $architecture already; name this one's architecture after it"
+    [[ $file != \~/* ]] || file=~/${file#*/}
     [[ $file == /* ]] || file=$(cd "$(dirname "$inventory")" && pwd)/$file
     if [[ $file == *.deb ]]; then
         # Use only the binary: the package's unit and configuration are for a standalone node.
@@ -238,8 +252,8 @@ add_program() {
         file=$work/$architecture/usr/bin/kvs
     fi
     [[ -x $file ]] || usage "$inventory: $file is not executable; build it first"
-    [[ $("$file" --version 2>/dev/null) != 'kvs 0.1.'* ]] ||
-        usage "$inventory: $file is kvs 0.1.0; use the script of 0.2.0 to manage that release"
+    [[ $("$file" --version 2>/dev/null) != 'kvs 0.'[1-4].* ]] ||
+        usage "$inventory: $file is older than 0.5.0; use the script and the kvs of 0.5.0 to install it"
     programs[$architecture]=$file
 }
 
@@ -251,7 +265,7 @@ find_programs() {
     # kvs parses the inventory, except for the lines that say where kvs is.
     while read -r file architecture _; do
         add_program "$file" "${architecture:-$here}"
-    done < <(awk '{ sub(/[ \t]#.*|\r/, "") } $1 == "program" { print $2, $3 }' "$inventory")
+    done < <(inventory_text | awk '{ sub(/[ \t]#.*|\r/, "") } $1 == "program" { print $2, $3 }')
     for file in "${programs[$here]:-}" "$on_path" "$root"/{.,target/release}/kvs; do
         if [[ -f $file ]] && "$file" "${planner[@]}" --help &>/dev/null; then kvs=$file && break; fi
     done

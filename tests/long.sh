@@ -41,7 +41,7 @@ test_binary() {
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Versions 0.5.0 and 0.1.0.
+# Version 0.5.0, and one that is so old that it is refused.
 previous_release=694afc22
 oldest_release=1f5a30a6
 releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
@@ -117,7 +117,18 @@ run_api() {
 run_clients() {
     (($# > 0)) || build_debug || return 1
     prepare_pytest
-    tests/e2e/generated/run.sh "${1:-$debug}" && tests/e2e/programs/rust.sh "${1:-$debug}"
+    tests/e2e/generated/run.sh "${1:-$debug}"
+}
+
+run_install() {
+    local clone=$PWD
+    prepare_pytest
+    prepare_clients
+    # The checkout's .cargo/config.toml must not apply.
+    (cd "$work" && CARGO_TARGET_DIR=$releases/install cargo install --locked --root "$work/installed" \
+        --git "file://$clone" kvs "$@") || return 1
+    [[ $(ls "$work/installed/bin") == kvs ]] || stop "cargo has installed more than kvs"
+    tests/e2e/install.sh "$work/installed/bin/kvs"
 }
 
 run_services() {
@@ -235,18 +246,8 @@ run_record() {
     local into
     into=$PWD/tests/fixtures/$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
     [[ ! -e $into ]] || stop "$into exists; delete it first, unless that version is published"
-    mkdir "$work/source" && cp -r .cargo Cargo.* README.md deploy src tests "$work/source" &&
-        git -C "$work/source" apply tests/fixtures/record.patch && build_other record || return 1
-    export KVS_TEST_BIN=$work/record KVS_TEST_SCALE=1
-    # These are only run for the variety of their messages. Their random keys must not be kept.
-    cargo test --locked --test it -- --include-ignored cluster::{sessions,sites,strong,upgrade}:: || return 1
-    sed -i '/^SystemSet/d' "$work/record.messages"
     KVS_TEST_RECORD=$into slow_tests cluster::releases::this_build || return 1
-    KVS_TEST_RECORD=$into cargo test --locked --lib the_schema_ || return 1
-    # Keep the shortest message for each combination of variants and fields.
-    awk -F '\t' '!(($1 $2) in kept) || length < length(kept[$1 $2]) { kept[$1 $2] = $0 }
-        END { for (shape in kept) print kept[shape] }' "$work/record.messages" |
-        LC_ALL=C sort | cut -f 1,3,4 >"$into/messages.tsv"
+    KVS_TEST_RECORD=$into cargo test --locked --lib the_schema_
 }
 
 # fuzz_line NAME LOG FINDINGS: prints a target's row of the summary table.
@@ -340,6 +341,11 @@ run_model() {
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
     KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} cargo test --locked -p kvs-models -- --include-ignored --nocapture
+}
+
+run_appends() {
+    build_release && prepare_peers && prepare_venv appends urllib3==2.8.1 nats-py==2.17.0 &&
+        "$kvs_tools/appends/bin/python" tests/bench/log.py "$release" "$@"
 }
 
 run_bench() {

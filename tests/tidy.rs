@@ -1,7 +1,7 @@
 //! The conventions that neither the compiler nor clippy can check. Above all, the documents must
 //! keep up with the code.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -59,24 +59,26 @@ fn http_and_the_store_meet_only_through_ops() {
     report(users.into_iter().filter(|path| !path.contains("/tests")).collect());
 }
 
+/// Clippy keeps the server from calling these outside `ops/shared/commit`.
 #[test]
-fn only_the_commit_has_the_handles_that_write_keys() {
-    let names = ["Store", "Quorum", "Votes", "HubSide", "SiteSide", "SyncSessions"];
-    let imports = |code: &str| {
-        let mut imports = code.split("use kvs_").skip(1).filter_map(|it| it.split(';').next());
-        imports.any(|import| names.iter().any(|name| has_word(import, name)))
-    };
-    assert!(imports("use kvs_store::{Entry, Store};"));
-    let mut users = sources_with("src/server/ops", imports);
-    users.retain(|path| !path.contains("/commit/") && !path.ends_with("/handles.rs"));
-    report(users);
+fn every_write_of_the_store_is_banned_in_the_server() {
+    let own = fs::read_to_string("src/server/.clippy.toml").unwrap();
+    let general = fs::read_to_string(".clippy.toml").unwrap();
+    report(general.lines().filter(|line| !own.contains(line)).map(str::to_owned).collect());
+    let mut files = sources_with("src/store/api/write", |_| true);
+    files.retain(|path| !path.ends_with("/read_only.rs"));
+    let code: String = files.iter().map(|path| fs::read_to_string(path).unwrap()).collect();
+    let functions = code.split("pub async fn ").skip(1).filter_map(|it| it.split('(').next());
+    let writes: Vec<_> = functions.map(|name| format!("\"kvs_store::Store::{name}\"")).collect();
+    assert!(writes.len() >= 6, "{writes:?}");
+    report(writes.into_iter().filter(|path| !own.contains(path)).collect());
 }
 
 /// The modules of `src/store`. Each may use only those before it.
 const STORE_LAYERS: &str = "engine types format clocks state repair shared batch write votes sites \
     api api/admission api/audit api/clocks api/members api/system api/feed api/reports \
-    api/maintenance api/holds api/disk api/readiness api/read api/write api/session api/sites \
-    api/votes api/backup";
+    api/maintenance api/holds api/disk api/readiness api/read api/write api/log api/session \
+    api/sites api/votes api/backup";
 
 /// Returns the index and the name of the layer that contains a module such as `api/read/scan`.
 fn layer_of(module: &str) -> Option<(usize, &'static str)> {
@@ -91,8 +93,11 @@ fn tokens(code: &str) -> Vec<&str> {
     pairs.flat_map(<[_; 2]>::from).filter(|token| !token.trim().is_empty()).collect()
 }
 
-/// Returns the target of every path in `module` that begins with `crate` or `super`.
-fn paths_in(module: &str, tokens: &[&str]) -> Vec<String> {
+/// Returns the target of every path in `module` that is imported, or begins with `crate` or `super`.
+/// Another crate appears as a child of `module`.
+fn paths_in(module: &str, code: &str) -> Vec<String> {
+    let code = format!(";{};", code.replace("pub(crate)", "").replace("pub(super)", ""));
+    let tokens = tokens(&code);
     let mut found = Vec::new();
     // The path so far, and the prefix of each open group as in `a::{b, c}`.
     let (mut path, mut groups) = (None::<PathBuf>, Vec::new());
@@ -101,6 +106,8 @@ fn paths_in(module: &str, tokens: &[&str]) -> Vec<String> {
             ("crate", None) => path = Some(PathBuf::new()),
             ("super", None) => path = Path::new(module).parent().map(Path::to_owned),
             ("super", Some(path)) => drop(path.pop()),
+            ("self", None) if *before == "use" => path = Some(module.into()),
+            (name, None) if *before == "use" => path = Some(Path::new(module).join(name)),
             (":", _) | (_, None) => {}
             ("{", Some(path)) if *before == ":" => groups.push(path.clone()),
             (name, Some(path)) if [":", "{", ","].contains(before) && name != "}" => {
@@ -142,11 +149,9 @@ fn layering_violations(modules: &[(String, String)]) -> Vec<String> {
     }
     for (layer, module, code, _) in &layered {
         // What `lib.rs` re-exports is in no layer, and so cannot be used.
-        let bare = ["pub(crate)", "pub(super)"]
-            .iter()
-            .fold((*code).clone(), |it, vis| it.replace(vis, ""));
-        for path in paths_in(module, &tokens(&format!(";{bare};"))) {
-            if layer_of(&path).is_none_or(|used| used > *layer) {
+        for path in paths_in(module, code) {
+            let is_own = Path::new(&path).starts_with(module);
+            if !is_own && layer_of(&path).is_none_or(|used| used > *layer) {
                 findings.push(format!("{module} uses {path}"));
             }
         }
@@ -195,16 +200,86 @@ fn each_layer_of_the_store_uses_only_earlier_ones() {
         let found = layering_violations(&[("state/feed".into(), code.into()), later]);
         assert_eq!(found.len(), violations, "{code}: {found:?}");
     }
+    let mut modules = modules_of("src/store");
+    modules.retain(|(module, _)| !module.is_empty());
+    report(layering_violations(&modules));
+}
+
+/// Returns the path and the code of each module of a crate, without the tests. The root's path is empty.
+fn modules_of(dir: &str) -> Vec<(String, String)> {
     let mut modules = Vec::new();
-    for path in sources_with("src/store", |_| true) {
-        let module = path["src/store/".len()..].trim_end_matches(".rs").trim_end_matches("/mod");
-        if !["lib", "testing"].contains(&module) && !has_word(module, "tests") {
-            let code = code(&path);
-            let code = code.split(" tests {").next().unwrap();
-            modules.push((module.to_owned(), code.to_owned()));
+    for path in sources_with(dir, |_| true) {
+        let module = path[dir.len() + 1..].trim_end_matches(".rs").trim_end_matches("/mod");
+        if !has_word(module, "testing") && !has_word(module, "tests") {
+            let code = code(&path).split(" tests {").next().unwrap().to_owned();
+            modules.push((if module == "lib" { "" } else { module }.to_owned(), code));
         }
     }
-    report(layering_violations(&modules));
+    modules
+}
+
+/// Returns the imports that are part of a cycle between sibling modules. A module counts together
+/// with all that is below it, so a parent and its child may use each other.
+fn imports_in_cycles(modules: &[(String, String)]) -> Vec<String> {
+    let paths: BTreeMap<_, _> =
+        modules.iter().map(|(module, code)| (Path::new(module), paths_in(module, code))).collect();
+    let child_towards = |parent: &Path, path: &Path| {
+        let child = parent.join(path.strip_prefix(parent).ok()?.iter().next()?);
+        paths.get_key_value(child.as_path()).map(|(module, _)| *module)
+    };
+    let siblings = |module: &Path, path: &Path| {
+        let parent = module.ancestors().find(|it| path.starts_with(it))?;
+        // A name that is no module may be one that the parent has imported from another child.
+        let to = child_towards(parent, path).or_else(|| {
+            let name = path.strip_prefix(parent).ok()?.iter().next()?;
+            let imports = paths.get(parent)?.iter().map(Path::new);
+            imports.filter(|it| it.ends_with(name)).find_map(|it| child_towards(parent, it))
+        })?;
+        Some((child_towards(parent, module)?, to)).filter(|(from, to)| from != to)
+    };
+    let mut edges = BTreeMap::new();
+    for (module, used) in &paths {
+        for path in used {
+            let import = || format!("{} uses {path}", module.display());
+            edges.extend(siblings(module, Path::new(path)).map(|edge| (edge, import())));
+        }
+    }
+    let reaches = |start: &Path, goal: &Path| {
+        let (mut seen, mut open) = (BTreeSet::new(), vec![start.to_owned()]);
+        while let Some(next) = open.pop() {
+            let used = edges.keys().filter(|(from, to)| *from == next && seen.insert(*to));
+            open.extend(used.map(|(_, to)| to.to_path_buf()));
+        }
+        seen.contains(goal)
+    };
+    edges.iter().filter(|((from, to), _)| reaches(to, from)).map(|(_, it)| it.clone()).collect()
+}
+
+#[test]
+fn no_module_of_any_crate_is_in_a_cycle() {
+    for (code, imports) in [
+        ("use super::{Own, b::B}; use crate::other;", 0),
+        ("use crate::c::{self, C};", 2),
+        ("fn f() { crate::d::f() }", 3),
+        ("use crate::Exported;", 2),
+    ] {
+        let modules = [
+            ("", "pub use c::{C, Exported};"),
+            ("a", "use inner::Inner; struct Own;"),
+            ("a/inner", code),
+            ("a/b", ""),
+            ("c", "use super::a::Own;"),
+            ("d", "use crate::c::C;"),
+        ];
+        let found = imports_in_cycles(&modules.map(|(module, code)| (module.into(), code.into())));
+        assert_eq!(found.len(), imports, "{code}: {found:?}");
+    }
+    let roots = sources_with("src", |_| true);
+    let crates: Vec<_> = roots.iter().filter_map(|it| it.strip_suffix("/lib.rs")).collect();
+    assert!(crates.contains(&"src/store"), "{crates:?}");
+    let cycles_of =
+        |dir| imports_in_cycles(&modules_of(dir)).into_iter().map(move |it| format!("{dir}: {it}"));
+    report(crates.into_iter().flat_map(cycles_of).collect());
 }
 
 /// Checks the names in the quoted lines that follow the rules. A switch belongs to the model that

@@ -87,7 +87,6 @@ done | gzip -9n >"$built/THIRD-PARTY.gz"
 cargo deb --quiet --locked --no-build --no-strip --target "$triple" --output "$out/"
 
 version=$("$work/kvs" --version)
-[[ $version != *unpatched* ]] || { echo "package.sh: RocksDB was built without its patch" >&2 && exit 1; }
 version=${version#kvs } version=${version%%+*}
 name=kvs-$version-$arch-linux
 mkdir "$work/$name"

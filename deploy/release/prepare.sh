@@ -317,7 +317,7 @@ with rustup (https://rustup.rs) or another way, so that \`cargo\` is on the PATH
 }
 
 # Makes later builds link conda-forge's RocksDB instead of compiling it, if a conda client is installed
-# and KVS_ROCKSDB is not `source`. Such a binary runs only on this machine, and lacks rocksdb.patch.
+# and KVS_ROCKSDB is not `source`. Such a binary runs only on this machine.
 use_prebuilt_rocksdb() {
     local version dir
     version=$(sed -n '/^name = "librocksdb-sys"/{n;s/.*+\(.*\)"/\1/p}' "$kvs_root/Cargo.lock")

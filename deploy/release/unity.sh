@@ -15,7 +15,8 @@ source=${*: -1}
 
 # Other projects share the crate's source, so patch copies of its files.
 patch=$(dirname "${BASH_SOURCE[0]}")/rocksdb.patch
-patched=$OUT_DIR/patched
+# The copies for an earlier version of the patch may still be there.
+patched=$OUT_DIR/patched-$(cksum <"$patch" | cut -d ' ' -f 1)
 copies=$(mktemp -d "$patched.XXXXXX")
 sed -n 's|^+++ b/||p' "$patch" | (cd rocksdb && xargs cp --parents -t "$copies")
 patch --quiet --force --fuzz=0 --strip=1 --directory="$copies" <"$patch" >&2 || {

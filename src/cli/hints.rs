@@ -6,7 +6,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-const SYNONYMS: [(&str, &[&str]); 16] = [
+const SYNONYMS: [(&str, &[&str]); 18] = [
     ("put", &["write", "store", "create", "add", "update", "insert", "upsert"]),
     ("get", &["read", "cat", "show", "fetch", "print"]),
     ("del", &["delete", "remove", "unset", "erase", "drop"]),
@@ -16,6 +16,8 @@ const SYNONYMS: [(&str, &[&str]); 16] = [
     ("lock", &["flock", "with-lock", "acquire", "lease"]),
     ("cas", &["swap", "compare-and-swap", "compare-and-set"]),
     ("txn", &["transaction", "tx", "multi", "batch"]),
+    ("append", &["publish", "produce", "enqueue"]),
+    ("consume", &["ack", "drain", "dequeue"]),
     ("history", &["log", "revisions", "versions"]),
     ("superseded", &["lost", "conflicts", "conflict", "siblings"]),
     ("status", &["info", "health", "cluster", "ping"]),

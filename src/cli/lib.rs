@@ -24,12 +24,13 @@ mod words;
 #[cfg(test)]
 mod tests;
 
+use std::any::TypeId;
 use std::future::Future;
 use std::io::{self, BufWriter, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::builder::PossibleValue;
+use clap::builder::{OsStringValueParser, PathBufValueParser, PossibleValue, TypedValueParser};
 use clap::{Arg, CommandFactory, FromArgMatches, Parser, Subcommand};
 use clap_complete::Shell;
 use rustix::fs::Mode;
@@ -43,7 +44,8 @@ pub use self::data::lines;
 use self::data::listing::{self, ConsistencyOption, PrefixArg};
 use self::data::write::WaitOption;
 use self::data::{
-    cas, edit, export, history, import, job, lock, superseded, txn, values, wait, watch,
+    append, cas, complete, consume, edit, export, history, import, job, lock, superseded, txn,
+    values, wait, watch,
 };
 use self::error::{CliError, Result};
 use self::fleet::{apply, follow, rollout};
@@ -52,6 +54,7 @@ use self::output::{Format, Output};
 use kvs_core::model::Key;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::escape::escape_invisible;
+use kvs_runtime::input;
 use kvs_runtime::telemetry::log;
 
 const AFTER_HELP: &str = "\
@@ -78,15 +81,10 @@ Exit status: 0 success, 1 request rejected, 2 usage or configuration error, 3 no
 4 written, but with fewer copies than --copies asks for.
 Run `kvs COMMAND --help` for details on a command.";
 
-static VERSION: std::sync::LazyLock<String> = std::sync::LazyLock::new(|| {
-    let remark = if kvs_store::rocks::is_patched() { "" } else { " (with an unpatched RocksDB)" };
-    format!("{}{remark}", kvs_server::VERSION)
-});
-
 /// A masterless key-value store. Every node keeps its own copy of the data, serves it locally and
 /// merges changes with its peers
 #[derive(Debug, Parser)]
-#[command(name = "kvs", bin_name = "kvs", version = VERSION.as_str())]
+#[command(name = "kvs", bin_name = "kvs", version = kvs_server::VERSION)]
 #[command(after_help = AFTER_HELP, max_term_width = 100)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 #[command(disable_help_subcommand = true)]
@@ -113,10 +111,11 @@ struct Arguments {
 
 /// The sections of `kvs --help`. Each begins at the named command and runs up to the next section,
 /// so a command's place in [`Command`] decides where it is listed.
-const SECTIONS: [(&str, &str); 9] = [
+const SECTIONS: [(&str, &str); 10] = [
     ("serve", "Set up and run nodes"),
     ("get", "Read and write keys"),
     ("cas", "Coordinate clients"),
+    ("append", "Collect logs from the sites"),
     ("history", "Undo changes and resolve conflicts"),
     ("site", "Configure a fleet"),
     ("status", "Operate a cluster"),
@@ -204,6 +203,12 @@ enum Command {
     },
     /// Wait until a key exists, changes or is removed
     Wait(wait::WaitFor),
+    /// Add an entry to a log, even on a site that is offline
+    Append(append::Append),
+    /// Print the entries of a log in order, and optionally acknowledge them
+    Consume(consume::Consume),
+    /// Check that the sites' writes up to some time have all arrived
+    Complete(complete::Complete),
     /// List, print or restore earlier values of a key
     History(history::HistoryArgs),
     /// List and resolve writes that lost a merge conflict
@@ -245,6 +250,9 @@ enum Command {
         mode: Option<String>,
     },
     /// Remove a node from its cluster and stop it, once its writes are replicated
+    ///
+    /// On a site, this retires the computer: the site stops accepting writes, delivers its unsent
+    /// writes, and exits. A replacement then starts without a warning of lost writes.
     Leave {
         /// Name of the node at --url, as a safeguard against removing the wrong one. With --force,
         /// you may also name a dead member
@@ -324,13 +332,14 @@ impl Command {
             Self::Site(site::SiteCommand::Add { .. } | site::SiteCommand::Rekey { .. })
                 | Self::Token(token::TokenCommand::New(_) | token::TokenCommand::Renew(_))
                 | Self::Export(_)
+                | Self::Consume(_)
         )
     }
 }
 
 /// Returns the definition of the command line.
 fn command() -> clap::Command {
-    Arguments::command().mut_subcommands(|command| match command.get_name() {
+    with_typed_paths(Arguments::command()).mut_subcommands(|command| match command.get_name() {
         "serve" | "cert" | "gossip-key" | "restore" | "verify" | "repair" | "config"
         | "completions" | "man" | "help" => without_client_options(command),
         "token" | "cluster" => command.mut_subcommands(|inner| {
@@ -342,6 +351,21 @@ fn command() -> clap::Command {
         }),
         _ => command,
     })
+}
+
+/// Makes every argument that is a path follow the same rules as a path in the settings.
+fn with_typed_paths(command: clap::Command) -> clap::Command {
+    let command = command.mut_args(|arg| {
+        if arg.get_value_parser().type_id() != TypeId::of::<PathBuf>() {
+            arg
+        } else if arg.get_env().is_some() {
+            // An empty variable is no mistake. It counts as unset.
+            arg.value_parser(OsStringValueParser::new().try_map(input::path))
+        } else {
+            arg.value_parser(PathBufValueParser::new().try_map(input::path))
+        }
+    });
+    command.mut_subcommands(with_typed_paths)
 }
 
 /// Like [`command`], but with headings in the list of commands, which clap cannot add by itself.
@@ -488,8 +512,11 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Watch { under, since, changes_only } => {
             let client = open()?;
             let watch = watch::watch(&client, &under.prefix, since, changes_only, out);
-            run_on(Builder::new_multi_thread().worker_threads(1), watch)
+            block_on_pipe(watch)
         }
+        Command::Append(command) => block_on_pipe(append::append(&open()?, command, out)),
+        Command::Consume(command) => block_on_pipe(consume::consume(&open()?, &command, out)),
+        Command::Complete(command) => block_on(complete::complete(&open()?, &command, out)),
         Command::Wait(command) => block_on(wait::wait(&open()?, &command)),
         Command::Lock(command) => block_on(lock::lock(&open()?, &command, arguments.output)),
         Command::Apply(command) => block_on(apply::apply(&open()?, &command, out)),
@@ -539,6 +566,11 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
 /// Runs a client command on a single-threaded runtime.
 fn block_on(work: impl Future<Output = Result>) -> Result {
     run_on(&mut Builder::new_current_thread(), work)
+}
+
+/// Like [`block_on`], but another thread serves the connections while `work` is blocked on a pipe.
+fn block_on_pipe(work: impl Future<Output = Result>) -> Result {
+    run_on(Builder::new_multi_thread().worker_threads(1), work)
 }
 
 fn run_on(runtime: &mut Builder, work: impl Future<Output = Result>) -> Result {

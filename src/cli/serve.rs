@@ -13,16 +13,14 @@ use tempfile::TempDir;
 use super::error::{CliError, Result};
 use super::output::Output;
 use super::{exit_status, notice};
+use kvs_core::model::text;
 use kvs_core::proto::site::Join;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
+use kvs_runtime::input;
 use kvs_runtime::telemetry::{self, LogFormat};
 use kvs_server::node::{self, NodeError};
 use kvs_server::ops::TokenScope;
-
-const UNPATCHED: &str = "this build's RocksDB lacks deploy/release/rocksdb.patch, so a disk error can \
-                         damage the database; for production, use a package, or run `cargo build \
-                         --release` in a clone";
 
 /// How long the database gets to close after a failure or a second signal.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
@@ -124,14 +122,12 @@ pub(crate) fn serve(args: Serve, out: &mut Output<'_>) -> Result {
     }
     let (mut config, mut warnings) =
         configure(file, sets, temporary.as_ref(), &env, join.is_some())?;
-    config.http.socket = args.socket.filter(|path| !path.is_empty()).map(PathBuf::from);
+    let socket = args.socket.filter(|path| !path.is_empty()).map(input::path).transpose();
+    config.http.socket = socket.map_err(|error| CliError::Usage(format!("--socket: {error}")))?;
     let default_scopes = if args.dev && config.auth.keys_dir.is_none() { "admin" } else { "" };
     config.auth.grant_anonymous(args.anonymous_scopes.as_deref().unwrap_or(default_scopes));
     if config.sync.metered && join.is_none() {
         warnings.push("sync.metered only affects sites; see `kvs site add --help`".to_owned());
-    }
-    if !kvs_store::rocks::is_patched() {
-        warnings.push(UNPATCHED.to_owned());
     }
     require_threads()?;
     let level = std::env::var_os("KVS_LOG").map(|level| level.to_string_lossy().into_owned());
@@ -199,12 +195,16 @@ fn require_threads() -> Result {
 /// Parses a join string, or reads one from a file. Errors never quote `given`, because what seems to
 /// be a missing file may be a damaged secret.
 fn read_join(given: &str) -> Result<Join> {
-    let join = Join::parse(given).or_else(|why| match std::fs::read_to_string(given) {
+    let read = || input::read_text(&input::path(given)?);
+    // `KVS_JOIN=$(cat FILE)` keeps the mark of the file.
+    let inline = text::decode(given.as_bytes()).unwrap_or_default();
+    let join = Join::parse(&inline).or_else(|why| match read() {
         // The shell empties the file before a repeated `kvs site add NAME > FILE` fails.
         Ok(text) if text.trim().is_empty() => Err("the file is empty; get a join string with \
             `kvs site add`, or with `kvs site rekey` if the site exists"
             .to_owned()),
         Ok(text) => Join::parse(&text).map_err(|why| format!("in the file: {why}")),
+        Err(error) if Path::new(given).exists() => Err(format!("cannot read {given}: {error}")),
         Err(error) if given.contains('/') => Err(format!("cannot read the file: {error}")),
         Err(_) => Err(format!("this is not a readable file, and {why}")),
     });

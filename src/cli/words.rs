@@ -5,12 +5,20 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::json;
 
-use kvs_core::model::Timestamp;
-use kvs_core::model::duration::{self, DURATION_MAX};
+use kvs_core::model::{Timestamp, duration};
 
 /// Formats a count with a noun, e.g. `1 record` or `2 records`.
 pub(crate) fn count(n: u64, noun: &str) -> String {
     format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
+}
+
+/// Formats the prefixes that a site may read or write, e.g. `prices/ shops/7/`.
+pub(crate) fn format_prefixes(list: &[String]) -> String {
+    match list {
+        [] => "-".to_owned(),
+        _ if list.iter().any(String::is_empty) => "every key".to_owned(),
+        _ => list.iter().map(|prefix| format!("{prefix}/")).collect::<Vec<_>>().join(" "),
+    }
 }
 
 /// Returns the name that the API has for a variant of a plain enum, e.g. `read_only`.
@@ -45,20 +53,8 @@ pub(crate) fn relative_time(text: &str, now: Timestamp) -> Option<String> {
     Some(if then > now.micros() { format!("in {amount}") } else { format!("{amount} ago") })
 }
 
-/// Parses a duration in the API's format, or a sum such as `1h30m`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    duration::parse(text).or_else(|error| parse_sum(text).ok_or_else(|| error.to_string()))
-}
-
-fn parse_sum(text: &str) -> Option<Duration> {
-    // `1h30` is ambiguous.
-    if !text.ends_with(char::is_alphabetic) {
-        return None;
-    }
-    let parts = text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() || !b.is_ascii_digit());
-    let total: Option<Duration> =
-        parts.map(|part| duration::parse(str::from_utf8(part).ok()?).ok()).sum();
-    total.filter(|total| *total <= DURATION_MAX)
+    duration::parse(text).map_err(|error| error.to_string())
 }
 
 /// The longest wait the API accepts.
@@ -81,14 +77,5 @@ mod tests {
         assert_eq!([0, 1, 2].map(|n| count(n, "record")), ["0 records", "1 record", "2 records"]);
         assert_eq!(format_duration(Duration::from_millis(7)), "7 ms");
         assert_eq!(format_duration(Duration::from_millis(1257)), "1.25 s");
-    }
-
-    #[test]
-    fn durations_can_combine_units() {
-        assert_eq!(parse_duration("1h30m"), parse_duration("90m"));
-        assert_eq!(parse_duration("1s500ms"), Ok(Duration::from_millis(1500)));
-        for bad in ["", "h", "1h30", "1h 30m", "1.5h", "36500d1s"] {
-            assert!(parse_duration(bad).is_err(), "{bad}");
-        }
     }
 }

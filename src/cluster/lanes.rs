@@ -3,8 +3,9 @@
 
 use std::ops::{Index, IndexMut};
 
-/// The first protocol with lanes, between members and between a site and its hub.
-pub(crate) const LANES_PROTOCOL: u32 = 13;
+use kvs_core::model::{Content, Header};
+use kvs_core::proto::wire::FRAME_BYTES_MAX;
+
 /// The largest value in [`Lane::Medium`].
 pub(crate) const MEDIUM_BYTES_MAX: usize = 64 << 10;
 
@@ -21,10 +22,16 @@ impl Lane {
     pub(crate) fn of(size: u64) -> Self {
         if size <= MEDIUM_BYTES_MAX as u64 { Self::Medium } else { Self::Large }
     }
+}
 
-    /// The same between a site and its hub, which had only one lane in earlier protocols.
-    pub(crate) fn in_protocol(protocol: u32, size: u64) -> Self {
-        if protocol < LANES_PROTOCOL { Self::Large } else { Self::of(size) }
+/// Returns the hash and size of a record's value. Both are zero for a tombstone. A peer can claim any
+/// size, so it is capped at that of the largest value.
+pub(crate) fn hash_and_size(header: &Header) -> ([u8; 32], usize) {
+    match header.content {
+        Content::Value { hash, size, .. } => {
+            (hash, usize::try_from(size).unwrap_or(usize::MAX).min(FRAME_BYTES_MAX))
+        }
+        Content::Tombstone => ([0; 32], 0),
     }
 }
 

@@ -7,6 +7,7 @@
 //! - [`site`]: both ends of the connection between a site and its hub.
 
 pub mod gossip;
+mod hub_links;
 mod lanes;
 mod pacing;
 pub mod peer;
@@ -15,3 +16,6 @@ pub mod replication;
 pub mod site;
 #[cfg(test)]
 mod testing;
+mod units;
+
+pub use hub_links::HubLinks;

@@ -47,20 +47,23 @@ mod tests;
 pub mod layout {
     pub use super::format::log::entry_number as report_number;
     pub use super::format::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
-    pub use super::format::records::blob_key;
     pub use super::format::stored::{
         Body, LocalFlags, Revisions, Stored, Touched, ValueName, decode_summary, value_name,
     };
+    pub use super::format::values::blob_key;
 }
 
 pub use api::admission::WriteAdmission;
 pub use api::clocks::Clocks;
 pub use api::disk::Disk;
+pub use api::log::{Acknowledged, LogPage, LogQuery};
 pub use api::read::children::{ChildEntry, ChildPlace};
 pub use api::readiness::ReadyFor;
 pub use api::reports::LossReports;
 pub use api::session::{ContextSnapshot, Exchange, ExchangeError, SyncSessions};
-pub use api::sites::outbox::OutboxBatch;
+pub use api::sites::attempts::Attempt;
+pub use api::sites::outbox::Outbox;
+pub use api::sites::queue::{Cut, SendQueue, Taken, Unit};
 pub use api::sites::reports::{SiteReport, SiteReports};
 pub use api::sites::{HubSide, SharedRanges, SiteSide};
 pub use api::system::StoredSystemSet;
@@ -76,6 +79,7 @@ pub use format::{LostWrite, QuorumView};
 pub use kvs_core::model::status::NodeMode;
 pub use repair::damage::{Damage, visit_values};
 pub use repair::verify;
+pub use sites::on_hub::{SiteUnit, UnitResult};
 pub use sites::on_site::HubMergeResult;
 pub use state::{Holds, OverQuota, Usage, identity};
 pub use types::{
@@ -87,6 +91,7 @@ pub use votes::state::visit_votes;
 pub use votes::{
     Answer, NewRecords, Selection, StrongBatch, StrongRefusal, StrongRequest, Task, Verdict,
 };
+pub use write::merge::Txns;
 pub use write::shedding::OverloadDetector;
 pub use write::waiting::Wait;
 pub use write::writer;

@@ -2,16 +2,13 @@
 
 #![allow(missing_docs, clippy::must_use_candidate, clippy::unwrap_used, reason = "test code")]
 
-use std::collections::BTreeSet;
 use std::path::Path;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
 use uuid::Uuid;
 
-use crate::engine::memory::Memory;
 use crate::engine::rocks::{Rocks, RocksSettings};
-use crate::engine::{Changes, Engine, EngineEntry, Family, ScanVisitor, StorageError};
+use crate::engine::{Changes, EngineEntry, Family, StorageError};
 use crate::format::Verifier;
 use crate::format::lost::parse_key;
 use crate::format::reports;
@@ -151,52 +148,4 @@ pub fn plain(at: &str, change: Change) -> Write {
 pub fn expecting(mut write: Write, expected: Expected) -> Write {
     write.conditions.push(Condition::Expect(expected));
     write
-}
-
-/// An in-memory engine that simulates a race. It removes records after a scan has seen them but
-/// before their large values are read.
-#[derive(Debug, Default)]
-pub struct Racing {
-    memory: Memory,
-    /// These wait for a scan, since the prefetch of an earlier write may still be about to read them.
-    after_scan: Mutex<BTreeSet<Vec<u8>>>,
-    dying: Mutex<BTreeSet<Vec<u8>>>,
-}
-
-impl Racing {
-    /// Scans still find `keys`, but each is removed just before it is read on its own.
-    pub fn remove_after_scan(&self, keys: &[&str]) {
-        self.after_scan.lock().extend(keys.iter().map(|key| key.as_bytes().to_vec()));
-    }
-}
-
-impl Engine for Racing {
-    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        if family == Family::Records && self.dying.lock().remove(key) {
-            self.commit(&[(family, key.to_vec(), None)].into_iter().collect())?;
-        }
-        self.memory.get(family, key)
-    }
-
-    fn scan(
-        &self,
-        family: Family,
-        from: &[u8],
-        to: Option<&[u8]>,
-        visit: &mut ScanVisitor<'_>,
-    ) -> Result<(), StorageError> {
-        self.memory.scan(family, from, to, visit)?;
-        if family == Family::Records {
-            self.dying.lock().append(&mut self.after_scan.lock());
-        }
-        Ok(())
-    }
-
-    fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
-        self.memory.commit(changes)
-    }
-
-    fn reopen(&self) -> Result<(), StorageError> {
-        self.memory.reopen()
-    }
 }

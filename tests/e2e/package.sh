@@ -5,7 +5,7 @@
 #
 # Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
 # the node, upgrades the package, purges it and makes it a site, whose follower an unprivileged user
-# attacks. With --old, the binary of an earlier release, it also rolls the site back to that package and
+# attacks. With --old, the binary of the previous release, it also rolls the site back to that package and
 # upgrades it again. Requires root and docker.io.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
@@ -178,16 +178,11 @@ eventually 'the site is back' on 'systemctl start kvs && kvs get config/a'
 printf 'followed neither a till nor whoever had the port\n'
 
 if [[ -z $old ]]; then
-    printf 'SKIPPED: package.sh: the upgrade from an earlier release needs --old\n'
+    printf 'SKIPPED: package.sh: the upgrade from the previous release needs --old\n'
     exit
 fi
-case $("$old" --version) in
-    'kvs 0.1.0'*) version=0.1.0 commit=1f5a30a6 ;;
-    'kvs 0.2.0'*) version=0.2.0 commit=11a838cd ;;
-    'kvs 0.3.0'*) version=0.3.0 commit=a2f7a952 ;;
-    'kvs 0.4.0'*) version=0.4.0 commit=d8730e4a ;;
-    *) fail "--old must be the binary of an earlier release" ;;
-esac
+[[ $("$old" --version) == 'kvs 0.5.0'* ]] || fail "--old must be the binary of the previous release"
+version=0.5.0 commit=694afc22
 git clone --quiet . "$work/source" && git -C "$work/source" checkout --quiet "$commit"
 "$work/source/deploy/release/package.sh" --out "$work/old" --bin "$old" >/dev/null
 $docker cp "$(echo "$work"/old/*.deb)" "$machine:/srv/old.deb"
@@ -201,25 +196,8 @@ apply four >/dev/null
 runs four
 printf 'rolled back to %s with the new settings in place\n' "$version"
 
-if [[ $version != 0.1.0 ]]; then
-    said=$(install later)
-    [[ $version != 0.2.0 || $said == *'narrow that line'* ]] ||
-        fail "the upgrade does not warn of the grant: $said"
-    apply five >/dev/null
-    runs five
-    as_nobody 'kvs put shops/7/open yes' >/dev/null || fail "the upgrade lost the grant"
-    printf 'upgraded from %s, and kept the grant\n' "$version"
-    exit
-fi
-
-as_nobody "kvs get config/a && cat $live/secret" >/dev/null || fail "this is not 0.1.0"
-on 'sed -i /KVS_ANONYMOUS_SCOPES/d /etc/kvs/environment'
-grant=$(install later | grep '^ *KVS_ANONYMOUS_SCOPES=') || fail "the upgrade names no grant"
-eventually 'the private file is hidden' as_nobody "! grep -rs 'password of' $live/../"
+install later >/dev/null
 apply five >/dev/null
 runs five
-as_nobody '! kvs get config/a' 2>/dev/null || fail "the upgrade left the site open"
-on "echo '$grant' >>/etc/kvs/environment && systemctl restart kvs"
-as_nobody 'kvs put shops/7/open yes' >/dev/null || fail "the grant does not work:$grant"
-as_nobody '! kvs get shops/7/config/secret' 2>/dev/null || fail "the grant exposes a private file:$grant"
-printf 'upgraded from 0.1.0, and named the grant:%s\n' "$grant"
+as_nobody 'kvs put shops/7/open yes' >/dev/null || fail "the upgrade lost the grant"
+printf 'upgraded from %s, and kept the grant\n' "$version"

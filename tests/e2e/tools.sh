@@ -8,6 +8,8 @@
 # rustc optimise across the codegen units of a crate.
 export CARGO_PROFILE_DEV_LTO=false
 
+python_client_needs=(urllib3==2.8.1 aiohttp==3.14.5)
+
 # extract_optional PACKAGE FILE OPTION: copies one program from a package into $kvs_tools,
 # if it runs with OPTION. Installing the package could start a server, and CI's result must
 # not depend on another version that happens to be on the PATH.
@@ -66,7 +68,7 @@ prepare_npm() {
     if grep -qsF "\"version\": \"$3\"" "$1/node_modules/$2/package.json"; then return 0; fi
     if ((!prepare_install)); then return 0; fi
     prepare_say "installing $2"
-    timeout 300 npm install --silent --ignore-scripts --prefix "$1" "$2@$3" \
+    timeout 300 npm install --silent --ignore-scripts --save-exact --prefix "$1" "$2@$3" \
         >/dev/null 2>&1 </dev/null || {
         rm -rf "$1/node_modules"
         prepare_say "continuing without $2"
@@ -83,6 +85,18 @@ prepare_actionlint() {
     else
         prepare_say "continuing without actionlint"
     fi
+}
+
+# The tools that only .ci/lint needs. mypy finds the Python client's dependencies beside ruff.
+# ESLint 10 does not run on the Node 18 of Debian 12.
+prepare_linters() {
+    local dir="$kvs_tools/eslint" eslint=9.39.5
+    install_optional git git
+    prepare_venv ruff ruff==0.17.8 "${python_client_needs[@]}"
+    prepare_npm "$dir" eslint "$eslint"
+    prepare_npm "$dir" @eslint/js "$eslint"
+    prepare_npm "$dir" globals 17.16.0
+    prepare_npm "$dir" prettier 3.10.3
 }
 
 # Puts the stores that the `peers` benchmark compares kvs with on the PATH.
@@ -141,8 +155,8 @@ prepare_pytest() {
 # The clients' tests check types with mypy and tsc. They install the Python client from these wheels,
 # so that they need no network.
 prepare_clients() {
-    local dir="$kvs_tools/wheels" wheels=(flit_core==4.2.0 urllib3==2.8.1 gunicorn==27.0.1)
-    wheels+=(aiohttp==3.14.5 fastapi==0.170.9 uvicorn==0.58.0)
+    local dir="$kvs_tools/wheels" wheels=(flit_core==4.2.0 "${python_client_needs[@]}" gunicorn==27.0.1)
+    wheels+=(fastapi==0.170.9 uvicorn==0.58.0)
     install_optional uwsgi-plugin-python3 uwsgi_python3
     prepare_venv mypy mypy==2.5.0
     prepare_npm "$kvs_tools/node-types" @types/node 18.19.130

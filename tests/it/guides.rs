@@ -3,6 +3,8 @@
 //! `tests/e2e/readme.sh` does the work. This file assigns ports and checks that no README or command is
 //! missed. These tests need bash and curl, and only the one that needs nginx can be skipped.
 
+mod recipes;
+
 use std::fmt::Write as _;
 use std::fs;
 use std::net::{TcpListener, UdpSocket};
@@ -10,7 +12,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The pages whose commands run here. When you add one, list it here and add a test below.
-const READMES: [&str; 12] = [
+const READMES: [&str; 14] = [
     "README.md",
     "deploy/README.md",
     "deploy/docs/TUTORIAL.md",
@@ -20,6 +22,8 @@ const READMES: [&str; 12] = [
     "deploy/docs/USE.md",
     "deploy/docs/SWAP.md",
     "deploy/docs/FLEET.md",
+    "deploy/docs/LOG.md",
+    "deploy/docs/CATALOGUE.md",
     "certs/README.md",
     "tests/README.md",
     "tests/bench/README.md",

@@ -1,8 +1,11 @@
 //! Describes what is sent, stored or hashed, and compares that with every release.
 //!
-//! A description is a set of lines. Each release has its own in `tests/fixtures/VERSION/schema`, and
+//! A description is a set of lines. A release has its own in `tests/fixtures/VERSION/schema`, and
 //! every later build must still produce all of them. So a variant can be appended to an enum, and a
 //! field added to a JSON object, but nothing can be moved, changed or removed.
+//!
+//! The one exception is a retired variant. A unit variant with the name `Reserved` and its position,
+//! such as `Reserved1`, takes its place, so that the later variants keep their numbers.
 
 #![expect(clippy::expect_used, reason = "only tests use this crate")]
 
@@ -110,11 +113,21 @@ impl Schema {
         let recorded: String =
             releases.flat_map(|it| fs::read_to_string(file(&it.path()))).collect();
         assert!(!recorded.is_empty(), "no release has the schema `{part}`");
-        let lost: Vec<_> = recorded.lines().filter(|line| !self.0.contains(*line)).collect();
+        let lost: Vec<_> = recorded.lines().filter(|line| !self.keeps(line)).collect();
         assert!(
             lost.is_empty(),
             "a released format has changed; see \"Upgrades\" in src/DESIGN.md. It was: {lost:#?}"
         );
+    }
+
+    /// Whether it has a release's `line`, or has retired the variant in that line.
+    fn keeps(&self, line: &str) -> bool {
+        let retired = || {
+            let mut words = line.split(' ');
+            let (name, index) = (words.next()?, words.next()?.parse::<u32>().ok()?);
+            Some(format!("{name} {index:02} Reserved{index}"))
+        };
+        self.0.contains(line) || retired().is_some_and(|it| self.0.contains(&it))
     }
 }
 
@@ -146,4 +159,18 @@ fn tuple(all: &[Format]) -> String {
 fn fields(all: &[Named<Format>]) -> String {
     let field = |Named { name, value }: &Named<Format>| format!("{name}: {}", describe(value));
     all.iter().map(field).collect::<Vec<_>>().join(", ")
+}
+
+#[test]
+fn only_a_unit_variant_in_the_same_place_retires_a_variant() {
+    for (now, is_kept) in [
+        ("Kind 01 Old(u8)", true),
+        ("Kind 01 Reserved1", true),
+        ("Kind 01 Reserved1(u8)", false),
+        ("Kind 02 Reserved2", false),
+        ("Kind 01 Next", false),
+        ("Other 01 Reserved1", false),
+    ] {
+        assert_eq!(Schema([now.to_owned()].into()).keeps("Kind 01 Old(u8)"), is_kept, "{now}");
+    }
 }

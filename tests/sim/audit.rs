@@ -14,6 +14,7 @@
 //!   succeeds if and only if its expectation is met.
 //! - Transactions (`txns`) are atomic on their node, even across a crash. They read from a single
 //!   snapshot and see their own writes.
+//! - Every other node shows a transaction whole or not at all, which [`Consistency`] checks.
 //! - Retries (`retries`) get the original response and write nothing. A different request with the
 //!   same id is rejected. A marked retry on another node gets a fresh uuid, so that a node accepts
 //!   at most one swap of a version.
@@ -50,6 +51,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::clock::{SimClock, is_plausible};
+use crate::consistency::Consistency;
 use crate::disk::Journal;
 use crate::timeline::Timeline;
 use asked::{Answer, Asked, Attempt, Held, Request};
@@ -141,6 +143,7 @@ struct Known {
 pub struct Audit {
     pub timeline: Timeline,
     pub tally: Tally,
+    pub consistency: Consistency,
     rules: Rules,
     /// The clocks of the nodes, by slot.
     clocks: Vec<Arc<SimClock>>,
@@ -184,6 +187,7 @@ impl Audit {
         Self {
             timeline,
             tally: Tally::default(),
+            consistency: Consistency::new(clocks.len(), clocks.len(), journal.clone()),
             rules,
             replays: vec![Replay::default(); clocks.len()],
             clocks,

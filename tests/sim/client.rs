@@ -6,11 +6,11 @@ pub use draw::{LARGE_BYTES, READ_BYTES_MAX};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use kvs_core::model::{Header, Key, NodeId, Record, Timestamp};
+use kvs_core::model::{ContentType, Header, Key, NodeId, Record, Timestamp};
 use kvs_runtime::blocking;
-use kvs_store::{Store, WriteError};
-use rand::RngExt;
+use kvs_store::{Change, Lifetime, Operation, Store, Txn, WriteError};
 use rand::rngs::StdRng;
+use rand::{Rng, RngExt};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -57,6 +57,24 @@ impl Drop for Pending<'_> {
 /// Reads a key's stored record and visible value together. Returns `None` on a disk error.
 pub fn look(store: &Store, key: &Key) -> Option<(Option<Record>, Option<Header>)> {
     blocking::allow(|| Some((store.record_now(key).ok()?, store.head_now(key).ok()?)))
+}
+
+/// Stands in for the size of a value.
+pub const DELETE: Option<usize> = None;
+
+/// Makes a script's transaction. Its values have the given sizes, and cannot be compressed.
+pub async fn transact(store: &Store, rng: &mut StdRng, writes: &[(&str, Option<usize>)]) {
+    let write = |(key, size): &(&str, Option<usize>)| {
+        let change = size.map_or(Change::Delete, |size| {
+            let mut body = vec![0; size];
+            rng.fill_bytes(&mut body);
+            Change::put(ContentType::octet_stream(), body.into(), Lifetime::Unbounded)
+        });
+        Operation::Write(Key::parse(key).expect("a key"), change)
+    };
+    let (compare, success, failure) = (Vec::new(), writes.iter().map(write).collect(), Vec::new());
+    let txn = Txn { compare, success, failure, uuid: None, content_bytes_max: 0 };
+    store.txn(txn).await.expect("the disk is good");
 }
 
 impl Client {

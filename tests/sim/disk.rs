@@ -14,6 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp};
 use kvs_runtime::clock::{Clock, Source};
+use kvs_runtime::telemetry::Metrics;
 use kvs_store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
 use kvs_store::layout::{self, GRANT, Grant, Stored};
 use kvs_store::memory::Memory;
@@ -38,6 +39,8 @@ pub struct Commit {
     pub reports: usize,
     /// The scope that a site has stored.
     pub scope: Option<SiteScope>,
+    /// The part of it that clients may use.
+    pub served: Option<SiteScope>,
     /// The commit time, in simulated time and on the node's clock.
     pub at: Instant,
     pub now: Timestamp,
@@ -51,13 +54,47 @@ pub struct Salvage {
     pub former_ids: Vec<NodeId>,
 }
 
-/// Commits from all disks that the auditor has yet to check, in order.
+/// What the auditor learns from all machines.
 #[derive(Clone, Default)]
-pub struct Journal(Arc<Mutex<Vec<Commit>>>);
+pub struct Journal(Arc<Mutex<Entries>>);
+
+#[derive(Default)]
+struct Entries {
+    /// The commits that the auditor has yet to check, in order.
+    commits: Vec<Commit>,
+    /// The metrics of each node's latest process, and how many backlogs its earlier ones have split.
+    processes: BTreeMap<usize, (Arc<Metrics>, u64)>,
+    observer: Option<Observer>,
+}
+
+type Observer = Box<dyn Fn(&Commit) + Send>;
 
 impl Journal {
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().expect("one thread")
+    }
+
     pub fn take(&self) -> Vec<Commit> {
-        std::mem::take(&mut self.0.lock().expect("one thread"))
+        std::mem::take(&mut self.entries().commits)
+    }
+
+    /// Also shows each commit to `observer`, at the moment when it becomes visible.
+    pub fn observe(&self, observer: impl Fn(&Commit) + Send + 'static) {
+        self.entries().observer = Some(Box::new(observer));
+    }
+
+    /// Follows the metrics of a node's new process.
+    pub fn watch(&self, slot: usize, metrics: Arc<Metrics>) {
+        let earlier = self.splits().remove(&slot).unwrap_or_default();
+        self.entries().processes.insert(slot, (metrics, earlier));
+    }
+
+    /// Returns the nodes that have split backlogs, and how many.
+    pub fn splits(&self) -> BTreeMap<usize, u64> {
+        let entries = self.entries();
+        let all = entries.processes.iter();
+        let all = all.map(|(slot, (now, earlier))| (*slot, earlier + now.backlogs_split.get()));
+        all.filter(|(_, count)| *count > 0).collect()
     }
 }
 
@@ -139,7 +176,7 @@ impl Disk {
     /// Describes the next commit for the auditor.
     fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
         let (mut records, mut reports, mut has_strong) = (Vec::new(), 0, false);
-        let mut scope = None;
+        let mut grant = None;
         for (family, key, value) in &changes.writes {
             if *family == Family::Records {
                 let header = |value| Stored::decode_for(key, value).expect("an entry").header;
@@ -152,8 +189,7 @@ impl Disk {
             } else if (*family, key.as_slice()) == (Family::Meta, GRANT.as_bytes())
                 && let Some(value) = value
             {
-                scope =
-                    Some(layout::decode_meta::<Grant>(GRANT, value).expect("a grant").terms.scope);
+                grant = Some(decode_grant(value));
             } else if *family == Family::Superseded && value.is_some() {
                 reports += usize::from(layout::report_number(key).is_some());
             }
@@ -163,13 +199,18 @@ impl Disk {
             reports = 0;
         }
         let now = state.clock.as_ref().map_or_else(|| self.host.clock.now(), Clock::now);
-        let at = Instant::now();
-        Commit { slot: self.host.slot, number: state.commits + 1, records, reports, scope, at, now }
+        let (slot, number, at) = (self.host.slot, state.commits + 1, Instant::now());
+        let (scope, served) = grant.map(|it| (it.terms.scope, it.served)).unzip();
+        Commit { slot, number, records, reports, scope, served, at, now }
     }
 
     fn publish(&self, state: &mut State, commit: Commit) {
         state.commits = commit.number;
-        self.host.journal.0.lock().expect("one thread").push(commit);
+        let mut entries = self.host.journal.entries();
+        if let Some(observer) = &entries.observer {
+            observer(&commit);
+        }
+        entries.commits.push(commit);
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -328,6 +369,12 @@ impl Disk {
         records
     }
 
+    /// Returns what a site with this disk lets its clients use.
+    pub fn served_scope(&self) -> SiteScope {
+        let raw = self.memory.get(Family::Meta, GRANT.as_bytes()).expect("memory does not fail");
+        raw.map(|raw| decode_grant(&raw).served).unwrap_or_default()
+    }
+
     /// Whether a sweep has marked the value of a key as expired.
     pub fn is_marked(&self, key: &Key) -> bool {
         let raw = self.memory.get(Family::Records, key.as_bytes()).expect("memory does not fail");
@@ -347,6 +394,10 @@ impl Disk {
     fn readable(&self) -> Result<(), StorageError> {
         if self.is_readable() { Ok(()) } else { Err(broken("read")) }
     }
+}
+
+fn decode_grant(raw: &[u8]) -> Grant {
+    layout::decode_meta(GRANT, raw).expect("a grant")
 }
 
 fn broken(what: &str) -> StorageError {

@@ -4,6 +4,7 @@ pub mod backlogs;
 mod mesh;
 mod slow;
 mod timestamps;
+mod transactions;
 
 use std::time::Duration;
 
@@ -17,6 +18,7 @@ use crate::node::Up;
 use crate::plan::{DAY, Plan};
 use crate::topology::Topology;
 use crate::world::{World, in_virtual_time};
+use kvs_runtime::config::Config;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -28,20 +30,18 @@ struct Cluster {
 
 /// Runs a test with a cluster that has formed and come to rest.
 fn with_cluster(nodes: usize, topology: Topology, test: impl AsyncFnOnce(&mut Cluster)) {
-    with_older_nodes(&[], nodes, topology, test);
+    with_settings(|_| (), nodes, topology, test);
 }
 
-/// The same if the `older` nodes use the protocol of an earlier release.
-fn with_older_nodes(
-    older: &[usize],
+/// The same after a `change` to the settings of all nodes.
+fn with_settings(
+    change: fn(&mut Config),
     nodes: usize,
     topology: Topology,
     test: impl AsyncFnOnce(&mut Cluster),
 ) {
     in_virtual_time(1, async {
-        let mut cluster = Cluster::start(nodes, topology);
-        // No node has run yet.
-        older.iter().for_each(|slot| cluster.world.network().set_older(*slot));
+        let mut cluster = Cluster::start(change, nodes, topology);
         cluster.world.agree().await;
         sleep(20 * SECOND).await;
         cluster.take_traffic();
@@ -51,8 +51,8 @@ fn with_older_nodes(
 }
 
 impl Cluster {
-    /// Starts all nodes, with the default `[sync]` settings.
-    fn start(nodes: usize, topology: Topology) -> Self {
+    /// Starts all nodes, with the default `[sync]` settings unless `change` sets others.
+    fn start(change: fn(&mut Config), nodes: usize, topology: Topology) -> Self {
         let mut plan =
             Plan { topology, tombstones_kept: DAY, ..crate::regressions::plan(nodes, []) };
         plan.load.clients = 0;
@@ -60,6 +60,7 @@ impl Cluster {
         plan.clock_drift_max = 60 * SECOND;
         let mut world = World::new(plan);
         world.common.config.sync.interval = 10 * SECOND;
+        change(&mut world.common.config);
         (0..nodes).for_each(|slot| world.start(slot));
         Self { world, keys_written: 0 }
     }

@@ -17,6 +17,7 @@
 mod audit;
 mod client;
 mod clock;
+mod consistency;
 mod consul;
 mod disk;
 mod faults;

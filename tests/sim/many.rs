@@ -115,6 +115,7 @@ fn summary(outcomes: &[Outcome]) -> String {
     format!(
         "{:?}, {} writes lost a merge, {} packets lost, {} in full queues, {} twice, \
          {} connections broken, {} ends of a wait for data judged, {} changes watched, \
+         {} transactions checked on other nodes, {} exempt, \
          all agreed within {slowest:?}; {:?}",
         audited(outcomes),
         sum(outcomes, |o| o.lost_merges),
@@ -124,6 +125,8 @@ fn summary(outcomes: &[Outcome]) -> String {
         sum(outcomes, |o| o.network.broken),
         sum(outcomes, |o| o.waits_ended),
         sum(outcomes, |o| o.watched),
+        sum(outcomes, |o| o.checks.atomic),
+        sum(outcomes, |o| o.checks.exempted()),
         faults(outcomes),
     )
 }
@@ -142,5 +145,7 @@ fn shows_enough(outcomes: &[Outcome]) -> bool {
     let lasting = waits > seeds / 20
         && all.let_go.min(all.restamped).min(all.already_stored) > 0
         && sum(outcomes, |o| o.watched) > seeds;
-    is_enough && lasting && network > seeds / 2 && merges > 5 && kinds >= 24
+    let whole = sum(outcomes, |o| o.checks.atomic);
+    let is_strict = whole > 20 * seeds && whole > 20 * sum(outcomes, |o| o.checks.exempted());
+    is_enough && is_strict && lasting && network > seeds / 2 && merges > 5 && kinds >= 24
 }

@@ -239,7 +239,7 @@ impl Network {
         self.state().hosts[slot].is_blocked = is_blocked;
     }
 
-    /// Has a node's connections use the protocol of 0.2.0. Call this before it starts.
+    /// Has a node's connections use the oldest protocol. Call this before it starts.
     pub fn set_older(&self, slot: usize) {
         self.state().hosts[slot].is_older = true;
     }

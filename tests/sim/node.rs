@@ -220,6 +220,7 @@ impl Node {
         config.clustering_enabled = site.is_none();
         config.sync.metered = site.is_some_and(|site| site.is_metered);
         let (metrics, clock) = (Metrics::new(), Clock::from_source(self.clock.clone()));
+        self.disk.host.journal.watch(self.slot, metrics.clone());
         let join = site.map(|site| &site.join);
         let (store, writer) = self.open(&self.settings(common, &config, join), &metrics, &clock)?;
         let (between, writer) = self.spawn_writer(writer, common.network.clone(), rng);

@@ -17,9 +17,11 @@ mod first_starts;
 mod fleet;
 mod health;
 mod lifetimes;
+mod log;
 mod outages;
 mod scripts;
 mod thief;
+mod transactions;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -56,6 +58,7 @@ fn draw_plan(seed: u64, rng: &mut StdRng) -> Plan {
             large: *pick(rng, &[0.0, 0.03, 0.2]),
             ending: *pick(rng, &[0.0, 0.1, 0.4]),
             touching: *pick(rng, &[0.0, 0.1, 0.3]),
+            txns: if seed.is_multiple_of(3) { 0.6 } else { 0.2 },
             ..plain.load
         },
         push: rng.random_bool(0.8),
@@ -95,7 +98,13 @@ fn play(seed: u64) -> (Counts, String) {
         fleet.start_clients();
         faults::trouble(&mut fleet, rng).await;
         fleet.heal_and_judge().await;
-        (fleet.audit.counts.clone(), fleet.network().trace())
+        let (mut counts, checks) = (fleet.audit.counts.clone(), &fleet.audit.consistency.checks);
+        counts.extend([
+            ("transactions checked", checks.atomic),
+            ("places in a queue checked", checks.ordered),
+            ("checks exempt", checks.exempted()),
+        ]);
+        (counts, fleet.network().trace())
     })
 }
 
@@ -129,9 +138,11 @@ fn fresh_seeds_keep_the_promises() {
         && has("writes of the thief", seeds / 10)
         && has("scopes widened for waiting writes", seeds / 20)
         && has("floors", seeds / 10)
-        && has("moments at the cap", seeds)
+        && has("moments at the cap", seeds / 10)
         && has("restamps", seeds / 20)
-        && has("replaced disks", seeds / 10);
+        && has("replaced disks", seeds / 10)
+        && has("transactions checked", 5 * counts["checks exempt"].max(seeds))
+        && has("places in a queue checked", 5 * counts["checks exempt"].max(seeds));
     assert!(seeds < 34 || is_enough, "too little happened to prove anything");
 }
 

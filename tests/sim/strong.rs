@@ -123,9 +123,6 @@ impl Run {
         let is_timely = rng.random_bool(0.8);
         let (plan, founder) = draw_plan(seed, &mut rng, is_timely);
         let world = World::new(plan);
-        if seed % 5 == 4 {
-            (0..world.plan.nodes).step_by(3).for_each(|slot| world.network().set_older(slot));
-        }
         let moment = world.start + world.plan.lasting.mul_f64(rng.random());
         let mut run = Self {
             founding: Arc::default(),

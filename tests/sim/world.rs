@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use crate::audit::{Audit, Replay, Rules, Tally as Audited};
 use crate::client::{Client, lock, look};
 use crate::clock::SimClock;
+use crate::consistency::Checks;
 use crate::disk::{Disk, Host, Journal};
 use crate::faults::Action;
 use crate::mirror::Mirror;
@@ -57,6 +58,8 @@ pub struct Outcome {
     pub trace: String,
     /// The auditor's coverage counters.
     pub audited: Audited,
+    /// The checks of atomic visibility.
+    pub checks: Checks,
     /// Acknowledged writes reported as having lost to a concurrent write.
     pub lost_merges: u64,
     /// Network statistics.
@@ -239,7 +242,18 @@ impl World {
         let faults = self.faults.clone();
         let watched = self.nodes.iter().filter_map(|node| node.mirror.as_ref());
         let watched = watched.map(Mirror::changes).sum();
-        Outcome { trace, audited, lost_merges, network, faults, agreed_after, waits_ended, watched }
+        let checks = audit.consistency.checks.clone();
+        Outcome {
+            trace,
+            audited,
+            checks,
+            lost_merges,
+            network,
+            faults,
+            agreed_after,
+            waits_ended,
+            watched,
+        }
     }
 
     /// Runs the faults and clients for the plan's duration.

@@ -212,10 +212,8 @@ impl Place {
         command.arg(SOON.as_secs().to_string()).arg(serve.get_program()).args(serve.get_args());
         command.envs(serve.get_envs().filter_map(|(name, value)| Some((name, value?))));
         let mut ended = command::finish(command, b"");
-        // These warnings depend on the machine's limit of open files, and on where RocksDB came from.
-        let incidental = ["ulimit -Hn", "rocksdb.patch"];
-        let is_warning =
-            |line: &&str| line.contains(" WARN ") && incidental.iter().any(|it| line.contains(it));
+        // This warning depends on the machine's limit of open files.
+        let is_warning = |line: &&str| line.contains(" WARN ") && line.contains("ulimit -Hn");
         ended.err = ended.err.split_inclusive('\n').filter(|line| !is_warning(line)).collect();
         ended
     }

@@ -1,11 +1,11 @@
-//! A thief who forwards requests to a hub by hand.
+//! A thief who sends requests to a hub by hand.
 
 use std::sync::Arc;
 
 use kvs_cluster::peer::{HubDialer as _, HubPeer, Link, SiteDialer, Stream, StreamKind};
-use kvs_core::model::Timestamp;
+use kvs_core::model::{Key, Timestamp};
 use kvs_core::proto::release::PROTOCOLS;
-use kvs_core::proto::site::{Hello, HubMessage, Join, Release};
+use kvs_core::proto::site::{Hello, HubMessage, Join, Progress, Release, SiteRequest};
 use kvs_core::proto::wire;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
@@ -41,6 +41,14 @@ impl Thief {
         Self { link, _control: control, _dialer: dialer }
     }
 
+    /// Asks for the value of `key`, and returns the stream on which it arrives.
+    pub async fn fetch(&self, key: &str) -> Stream {
+        let fetch = SiteRequest::Fetch(Key::parse(key).expect("a key"), None, Progress::default());
+        let mut stream = self.link.open(StreamKind::Session).await.expect("a stream");
+        stream.send(&wire::encode(&fetch)).await.expect("it is sent");
+        stream
+    }
+
     /// Forwards a request such as `GET /kv/a`, and claims every right for it.
     pub async fn ask(&self, request: &str, body: &str) -> Answer {
         self.ask_with(request, &[], body).await
@@ -48,7 +56,7 @@ impl Thief {
 
     pub async fn ask_with(&self, request: &str, headers: &[(&str, &str)], body: &str) -> Answer {
         let (method, target) = request.split_once(' ').expect("a method");
-        let rights = json!({"anything": true, "read": true, "write": true});
+        let rights = json!({"anything": true, "read": true, "write": true, "cas_enabled": true});
         let head = json!({
             "method": method, "target": target, "headers": headers, "rights": rights,
             "body_bytes": body.len(),

@@ -131,6 +131,15 @@ groups:
           summary: "No site is connected"
           description: "Run `kvs site list` to see when they left. Check the last `kvs apply`, and that the sites can reach their hubs."
 
+      - alert: KvsSiteBehind
+        # Longer than a night. Use 72 hours if the sites are off at weekends.
+        expr: min by (site) (kvs_site_behind_seconds) > 24 * 3600
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "The writes of {{ $labels.site }} are {{ $value | humanizeDuration }} behind"
+          description: "Run `kvs site list {{ $labels.site }}` to see whether it is offline, its writes wait, or its disk was replaced. `kvs complete` lists all sites that are behind."
+
       - alert: KvsSitesNearCap
         expr: max(kvs_sites_near_cap) > 0
         for: 1h

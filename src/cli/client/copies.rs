@@ -46,9 +46,6 @@ impl Client {
         // The write goes to the node that answers here, and only the first node remembers its uuid.
         let check = NodeRequest::get(&format!("/copies?min={min}&wait=1ms"));
         match self.send(check.pinned_if(uuid.is_some()).header(KVS_SEEN, NO_WRITE)).await {
-            Err(error) if error.code() == "no_such_route" => Err(CliError::usage(
-                "nothing was written, because --copies needs a node that runs kvs 0.5.0 or later",
-            )),
             Err(error) if error.code() != TOO_FEW_COPIES => {
                 Err(error.context(|why| format!("nothing was written: {why}")))
             }
@@ -69,13 +66,15 @@ impl Client {
         let request = NodeRequest::for_this_node(Method::GET, &path).header(KVS_SEEN, &seen);
         let timeout = RESPONSE_TIMEOUT + copies_wait.unwrap_or_default();
         let copied = self.fetch(request, timeout).await.map(drop).map_err(|error| {
-            let lead = match error.code() {
-                TOO_FEW_COPIES => "",
-                _ => "the write stands, but its copies are unknown: ",
-            };
             let again =
                 format!("GET {}/copies?min={min} with the header Kvs-Seen: {seen}", self.url());
-            let error = error.context(|why| format!("{lead}{why}\nto ask again, send {again}"));
+            let error = error.context(|why| match why.code() {
+                // The node's message ends with the advice to ask again.
+                TOO_FEW_COPIES => format!("{why}: send {again}"),
+                _ => format!(
+                    "the write stands, but its copies are unknown: {why}; to ask again, send {again}"
+                ),
+            });
             CliError::TooFewCopies(Box::new(error))
         });
         Ok((body, copied))

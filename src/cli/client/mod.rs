@@ -167,6 +167,11 @@ impl Client {
         CliError::transport(Error::BadResponse { url, problem })
     }
 
+    /// Explains why a watch or a lock has failed, with the error of each node that it has tried.
+    pub(crate) fn explain_for_each_node(&self, error: Error) -> CliError {
+        self.explain_failure(self.nodes.failure(error))
+    }
+
     fn explain_failure(&self, failure: Failure) -> CliError {
         let Failure { error, nodes, is_in_doubt, may_pass, uuid } = failure;
         let mut error = self.explain(error);

@@ -92,6 +92,7 @@ impl ClientOptions {
         } else if let Some(file) = file {
             // What seems to be a missing file may be the token itself.
             let name = "the token file (--token-file or KVS_TOKEN_FILE)".as_ref();
+            let file = kvs_runtime::input::path(file).map_err(CliError::file("read", name))?;
             let text = read_token_file(&file).map_err(CliError::file("read", name))?;
             let token = check_token(&text)?;
             // A pipe can only be read once.
@@ -133,6 +134,8 @@ mod tests {
         assert_eq!(check_url("http://h:1/").unwrap(), "http://h:1");
         assert_eq!(check_url("http://[::1]:1/base/").unwrap(), "http://[::1]:1/base");
         assert_eq!(check_url("https://h").unwrap(), "https://h");
+        assert_eq!(check_url("HTTPS://H:443/a/../").unwrap(), "https://h");
+        assert_eq!(check_url("UNIX:/A").unwrap(), "unix:/A");
         for bad in ["h:1", "127.0.0.1:1", "ftp://h", "http://", "http://h/?q", "http://h#f"] {
             let error = check_url(bad).expect_err(bad);
             assert!(error.exit_code() == 2 && error.to_string().contains(DEFAULT_URL), "{error}");

@@ -11,6 +11,9 @@ use kvs_client::api::{Envelope, Problem};
 const RAW_BODY_CHARS_MAX: usize = 200;
 /// How much of the current value to show when a condition fails.
 const CURRENT_CHARS_MAX: usize = 60;
+/// An offline site's advice for reading strong keys over HTTP, and the same for the command line.
+const LOCAL_PARAMETER: &str = "add `consistency=local`, or `stale` under /v1";
+const LOCAL_OPTION: &str = "use `kvs get`, `ls` or `scan` with --consistency local";
 
 /// Parses an error response. `challenge` is its `WWW-Authenticate` header.
 pub(super) fn read_rejection(
@@ -55,7 +58,7 @@ fn describe_problem(
         return if code == "key_not_found" {
             detail.to_string()
         } else {
-            format!("{code}: {detail}")
+            format!("{code}: {}", detail.replace(LOCAL_PARAMETER, LOCAL_OPTION))
         };
     };
     // The usual details point to fields of the response, which the user does not see.

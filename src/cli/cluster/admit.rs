@@ -1,23 +1,20 @@
 //! The `site admit` command, which lets sites back into a cluster that was restored from a backup.
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use reqwest::Method;
 use serde_json::json;
 
-use super::site::format_prefixes;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
-use crate::data::write::read_all;
-use crate::error::{CliError, Result};
+use crate::error::Result;
 use crate::notice;
+use crate::offline::files;
 use crate::output::{Output, printable};
-use crate::words::count;
+use crate::words::{count, format_prefixes};
 use kvs_client::api::sites::{Admissions, AdmitBody, WaitingSite};
 
 const PATH: &str = "/admissions";
-const LIST_BYTES_MAX: usize = 64 << 20;
 
 const HELP: &str = "\
 Examples:
@@ -68,9 +65,7 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
 }
 
 fn read_names(path: &Path) -> Result<Vec<String>> {
-    let mut file = File::open(path).map_err(CliError::file("read", path))?;
-    let bytes = read_all(&mut file, path, "a list of sites", LIST_BYTES_MAX)?;
-    let text = String::from_utf8_lossy(&bytes);
-    let words = text.lines().filter_map(|line| line.split_whitespace().next());
+    let text = files::read(path)?;
+    let words = text.split(['\r', '\n']).filter_map(|line| line.split_whitespace().next());
     Ok(words.filter(|word| !word.starts_with('#')).map(str::to_owned).collect())
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use crate::error::{CliError, Result};
 use crate::offline::identity;
-use kvs_runtime::certificate;
 use kvs_runtime::config::Config;
+use kvs_runtime::{certificate, input};
 
 const UNIT: &str = include_str!("../../../deploy/systemd/kvs.service");
 /// The unit's line about the network, and its replacement for a node that has to resolve a name.
@@ -164,7 +164,7 @@ impl Inventory {
         let inventory = Self { keys: "keys".into(), login: "root".into(), ..Self::default() };
         let mut reader = Reader { inventory, settings, ..Reader::default() };
         let mut faults = Vec::new();
-        for (number, line) in (1..).zip(text.lines()) {
+        for (number, line) in (1..).zip(text.replace("\r\n", "\n").split(['\r', '\n'])) {
             let words = line.split_whitespace().take_while(|it| !it.starts_with('#'));
             if let Err(problem) = reader.add(&words.collect::<Vec<_>>()) {
                 faults.push(format!("{place}:{number}: {problem}"));
@@ -181,7 +181,8 @@ impl Inventory {
             let name = &node.name;
             faults.push(format!("{place}: every node could pose as {name}; rename the balancer"));
         }
-        inventory.keys = file.with_file_name("").join(&inventory.keys);
+        let keys = input::path_from(&file.with_file_name(""), &inventory.keys);
+        inventory.keys = keys.map_err(CliError::file("use", &inventory.keys))?;
         inventory.token_lifetime_max = loaded.config.auth.token_lifetime_max;
         if faults.is_empty() { Ok(inventory) } else { Err(CliError::Faults(faults)) }
     }

@@ -35,10 +35,6 @@ fn state_name(member: &MemberBody) -> &'static str {
     STATES.iter().find(|(state, _)| *state == member.state).map_or("", |(_, name)| name)
 }
 
-pub(super) fn peers(cluster: &Cluster) -> impl Iterator<Item = &MemberBody> {
-    cluster.members.iter().filter(|member| member.id != cluster.node.member.id)
-}
-
 /// Returns the time on the node's clock, which may differ from this machine's.
 fn node_time(cluster: &Cluster) -> Option<Timestamp> {
     let local = cluster.members.iter().find(|member| member.id == cluster.node.member.id)?;
@@ -123,7 +119,7 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         let advice = format!("run `kvs superseded` against {http}");
         lines.push(("lost writes", format!("{count}{more} on {name}; {advice}")));
     }
-    for member in peers(cluster).filter(|member| !member.state.is_up()) {
+    for member in cluster.peers().filter(|member| !member.state.is_up()) {
         let mut text = format!("{} since {}", member.name, short_time(&member.since, false));
         if let Some(writes @ 1..) = member.unseen {
             text = format!("{text}; has not seen {} from this node", count(writes, "write"));
@@ -179,12 +175,12 @@ fn short_fingerprint(fingerprint: &str) -> String {
 }
 
 fn describe_convergence(cluster: &Cluster) -> String {
-    let alive = peers(cluster).filter(|member| member.state == MemberState::Alive);
+    let alive = cluster.peers().filter(|member| member.state == MemberState::Alive);
     let compared: Vec<_> = alive.collect();
     let (verdict, separator) = match cluster.converged {
         Some(true) if compared.is_empty() => {
             // Members that did not shut down may be accepting writes on the other side of a cut.
-            let is_cut_off = peers(cluster).any(|member| member.state != MemberState::Stopped);
+            let is_cut_off = cluster.peers().any(|member| member.state != MemberState::Stopped);
             let verdict = if is_cut_off { "unknown," } else { "yes, but" };
             return format!("{verdict} no other member is alive");
         }
@@ -224,7 +220,7 @@ pub(super) fn warnings(cluster: &Cluster) -> Vec<(&'static str, String)> {
         let advice = "see \"Timestamps are in the future\" in deploy/docs/RUNBOOKS.md";
         lines.push(("timestamps", format!("{seconds} s ahead of the clock; {advice}")));
     }
-    let running = || peers(cluster).filter(|member| member.state.is_up());
+    let running = || cluster.peers().filter(|member| member.state.is_up());
     for MemberBody { name, error, .. } in running() {
         lines.extend(error.as_ref().map(|error| ("no sync with", format!("{name}: {error}"))));
     }
@@ -440,15 +436,21 @@ pub(crate) async fn leave(
     out: &mut Output<'_>,
 ) -> Result {
     // Afterwards the node no longer answers.
-    let warning = quorum::retirement_warning(client, name).await;
+    let is_site = is_site(client).await;
+    let warning = if is_site { None } else { quorum::retirement_warning(client, name).await };
     let options = json!(LeaveBody { name: name.to_owned(), force }).to_string();
     let request = NodeRequest::for_this_node(Method::POST, "/cluster/leave").body(options);
     let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
     let api::Left { superseded } = client.parse(&body)?;
-    out.json_or_text(
-        &body,
-        &format!("{name} left the cluster; it rejoins if it is started again"),
-    )?;
+    let left = match (is_site, force) {
+        (false, _) => "left the cluster; it rejoins if it is started again".to_owned(),
+        (true, true) => "has stopped; any unsent writes remain in its data directory".to_owned(),
+        (true, false) => format!(
+            "has delivered all its writes and stopped; to replace its computer, run `kvs site \
+             rekey {name}` on a member"
+        ),
+    };
+    out.json_or_text(&body, &format!("{name} {left}"))?;
     if let Some(warning) = &warning {
         notice(warning);
     }
@@ -457,6 +459,12 @@ pub(crate) async fn leave(
         out.text_only(&format!("{writes} can only be recovered from that node"))?;
     }
     Ok(())
+}
+
+async fn is_site(client: &Client) -> bool {
+    let body = client.get_from_this_node("/health/readable").await;
+    let health = body.and_then(|body| client.parse::<api::Health>(&body));
+    health.is_ok_and(|it| it.replication.is_some_and(|it| it.site))
 }
 
 #[cfg(test)]

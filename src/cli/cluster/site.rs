@@ -11,20 +11,22 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::admit::{Admit, admit};
-use super::manage;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::envelope::{or_dash, short_time};
 use crate::output::{Grid, Output, format_size, printable};
-use crate::words::count;
+use crate::words::{count, format_prefixes};
 use kvs_client::api::Cluster;
 use kvs_client::api::sites::{SiteBody, SiteStatus, Sites};
 use kvs_cluster::peer::site_key;
 use kvs_core::model::site::HubAddress;
+use kvs_core::model::size::{self, SizeError};
 use kvs_core::model::{Member, Prefix};
 use kvs_runtime::clock::Clock;
-use kvs_runtime::config::parse_size;
+
+/// The terminal width that the list needs for all of its usual columns.
+const ALL_COLUMNS_WIDTH: u16 = 95;
 
 pub(crate) const AFTER_HELP: &str = "\
 Examples:
@@ -75,13 +77,14 @@ pub(crate) enum SiteCommand {
         #[arg(long, conflicts_with = "hubs")]
         default_hubs: bool,
         /// Give up the unsent writes that the site is no longer allowed to make, and turn them into
-        /// lost-write reports. Also clear the site's notice of a damaged disk
+        /// lost-write reports. Also accept that writes may have been lost with a damaged or replaced disk
         #[arg(long)]
         accept_loss: bool,
     },
     /// Print a new join string for a site, and invalidate the previous one
     ///
-    /// The site keeps its data and its unsent writes. Restart it with the new join string.
+    /// The site keeps its data and its unsent writes. Restart it with the new join string. To move a
+    /// site to another computer without losing writes, first run `kvs leave` on the old one.
     Rekey(Name),
     /// Lock a site out permanently. The cluster keeps the writes that the site has sent. Unsent
     /// writes remain on the site's disk
@@ -126,8 +129,8 @@ fn parse_name(text: &str) -> Result<String, String> {
     Member::check_name(text).map(|()| text.to_owned()).map_err(|why| why.to_string())
 }
 
-fn parse_quota(text: &str) -> Result<u64, &'static str> {
-    parse_size(text).map(i64::unsigned_abs).ok_or("expected a size such as 64MiB or 2GB")
+fn parse_quota(text: &str) -> Result<u64, SizeError> {
+    size::parse(text).map(i64::unsigned_abs)
 }
 
 pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output<'_>) -> Result {
@@ -171,8 +174,12 @@ pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output
         }
         SiteCommand::Admit(command) => admit(client, command, out).await,
         SiteCommand::Rekey(Name { name }) => {
+            let unsent = describe_unsent(client, &name).await;
             issue_key(client, &name, IF_MATCH, SiteBody::default(), out).await?;
             if !out.is_json() {
+                if let Some(unsent) = unsent {
+                    notice(&format!("{unsent}; keep its data directory to deliver them"));
+                }
                 notice(&format!(
                     "{name} is locked out until you restart it with the new join string"
                 ));
@@ -181,9 +188,13 @@ pub(crate) async fn site(client: &Client, command: SiteCommand, out: &mut Output
             Ok(())
         }
         SiteCommand::Remove(Name { name }) => {
+            let unsent = describe_unsent(client, &name).await;
             let request = NodeRequest::for_this_node(Method::DELETE, &format!("/sites/{name}"));
             let body = client.fetch(request, RESPONSE_TIMEOUT).await?;
             if !out.is_json() {
+                if let Some(unsent) = unsent {
+                    notice(&format!("{unsent}; `kvs export --from DIR` reads them from there"));
+                }
                 warn_of_unreached(client).await;
             }
             out.json_or_text(
@@ -274,6 +285,21 @@ async fn set(client: &Client, name: &str, change: &SiteBody, out: &mut Output<'_
     Ok(())
 }
 
+/// Says which writes only the site may have, unless it cannot have any. This is only advice, so a
+/// failure must not keep the operator from locking the site out.
+async fn describe_unsent(client: &Client, name: &str) -> Option<String> {
+    let body = client.wait_if_busy(false).get_from_this_node(&format!("/sites/{name}")).await;
+    let SiteStatus { state, write, unsent, complete_until, .. } = client.parse(&body.ok()?).ok()?;
+    let unsent = unsent.filter(|unsent| *unsent > 0);
+    if unsent.is_none() && (write.is_empty() || state == "never") {
+        return None;
+    }
+    let known = unsent.map(|it| format!(" (it last reported {})", count(it, "unsent write")));
+    let since = complete_until.map(|time| format!(" after {}", short_time(&time, false)));
+    let (known, since) = (known.unwrap_or_default(), since.unwrap_or_default());
+    Some(format!("any writes that {name} made{since} may be only on its disk{known}"))
+}
+
 /// Such prefixes are valid, but rarely meant.
 fn warn_of_patterns(site: &SiteStatus) {
     if let Some(prefix) = site.read.iter().chain(&site.write).find(|it| it.contains(['*', ','])) {
@@ -288,19 +314,11 @@ fn warn_of_patterns(site: &SiteStatus) {
 async fn warn_of_unreached(client: &Client) {
     let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
     let Ok(cluster) = cluster else { return };
-    for member in manage::peers(&cluster).filter(|it| !it.connected) {
+    for member in cluster.peers().filter(|it| !it.connected) {
         let name = &member.name;
         notice(&format!(
             "{name} is not connected, and goes by the old settings and join string until it syncs"
         ));
-    }
-}
-
-pub(super) fn format_prefixes(list: &[String]) -> String {
-    match list {
-        [] => "-".to_owned(),
-        _ if list.iter().any(String::is_empty) => "every key".to_owned(),
-        _ => list.iter().map(|prefix| format!("{prefix}/")).collect::<Vec<_>>().join(" "),
     }
 }
 
@@ -326,14 +344,19 @@ fn print_site(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
     if out.is_json() {
         return out.json(body);
     }
-    let contact = short_time(&or_dash(site.last_contact_at.as_ref()), out.is_wide());
+    let time = |time: Option<&String>| {
+        let time = short_time(&or_dash(time), out.is_wide());
+        out.relative_time(&time).unwrap_or(time)
+    };
     let mut lines = vec![
         ("site", format!("{}  {}", site.name, site.id)),
         ("state", site.state.clone()),
         ("health", site.health.clone()),
         ("hub", or_dash(site.hub.as_ref())),
-        ("last contact", out.relative_time(&contact).unwrap_or(contact)),
+        ("last contact", time(site.last_contact_at.as_ref())),
         ("synced", sync_label(&site)),
+        ("unsent writes", or_dash(site.unsent)),
+        ("complete to", time(site.complete_until.as_ref())),
         ("version", or_dash(site.software.as_ref())),
     ];
     lines.extend(setting_lines(&site));
@@ -343,7 +366,7 @@ fn print_site(client: &Client, body: &[u8], out: &mut Output<'_>) -> Result {
         ("history", format_size(site.history_bytes)),
         ("lost writes", site.lost_writes.to_string()),
     ]);
-    lines.extend(problems(&site).iter().map(|problem| ("problem", problem.clone())));
+    lines.extend(site.problems.iter().map(|problem| ("problem", problem.clone())));
     lines.iter().try_for_each(|(label, text)| {
         out.red_if(*label == "problem", &format!("{label:<13} {}", printable(text)))
     })
@@ -363,24 +386,23 @@ async fn list(client: &Client, out: &mut Output<'_>) -> Result {
     // A terminal would cut the problems short, so there they follow the table.
     let problems_follow = out.is_terminal() && !wide;
     let usual = ["NAME", "STATE", "HEALTH", "HUB", "CONTACT", "SYNCED", "VERSION", "LOST"];
+    let writes = ["UNSENT", "COMPLETE"];
+    let has_writers = sites.iter().any(|site| !site.write.is_empty() || site.unsent > Some(0));
     let more = ["ID", "USED", "QUOTA", "READ", "WRITE"];
-    let mut grid = Grid::new(&[&usual[..], &more, &["PROBLEM"]].concat())
+    let mut grid = Grid::new(&[&usual[..], &writes, &more, &["PROBLEM"]].concat())
+        .show_columns_if(wide || has_writers, &writes)
+        .show_columns_if(!has_writers || out.has_room_for(ALL_COLUMNS_WIDTH), &["VERSION"])
         .show_columns_if(wide, &more)
         .show_columns_if(!problems_follow, &["PROBLEM"])
-        .right_align(&["LOST", "USED", "QUOTA"])
-        .never_truncate(&["NAME", "STATE", "HEALTH", "CONTACT"]);
+        .right_align(&["LOST", "UNSENT", "USED", "QUOTA"])
+        .never_truncate(&["NAME", "STATE", "HEALTH", "CONTACT", "COMPLETE"]);
     out.table(&mut grid, &sites.iter().map(|site| row(site, wide)).collect::<Vec<_>>())?;
     for site in sites.iter().filter(|_| problems_follow) {
-        for problem in problems(site) {
+        for problem in &site.problems {
             out.red_if(site.error.is_some(), &printable(&format!("{}: {problem}", site.name)))?;
         }
     }
     Ok(())
-}
-
-/// A member of 0.1.0 only sends an error.
-fn problems(site: &SiteStatus) -> &[String] {
-    if site.problems.is_empty() { site.error.as_slice() } else { &site.problems }
 }
 
 fn row(site: &SiteStatus, wide: bool) -> Vec<String> {
@@ -393,12 +415,14 @@ fn row(site: &SiteStatus, wide: bool) -> Vec<String> {
         sync_label(site),
         or_dash(site.software.as_ref().map(|it| it.trim_start_matches("kvs "))),
         site.lost_writes.to_string(),
+        or_dash(site.unsent),
+        short_time(&or_dash(site.complete_until.as_ref()), wide),
         site.id.to_string(),
         format_size(site.used_bytes),
         format_size(site.quota_bytes),
         format_prefixes(&site.read),
         format_prefixes(&site.write),
-        or_dash(problems(site).first()),
+        or_dash(site.problems.first()),
     ]
 }
 

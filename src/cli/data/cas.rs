@@ -17,7 +17,6 @@ use crate::client::{Client, CopiesOption, NodeRequest, key_path};
 use crate::error::{CliError, Result};
 use crate::output::Output;
 use kvs_client::api::Base64;
-use kvs_client::api::manifest::is_head;
 use kvs_client::api::request::{ExpectedBody, SwapBody};
 use kvs_core::model::{ContentType, Key, Timestamp};
 
@@ -171,12 +170,6 @@ impl OwnedSwap {
         verb: &str,
         out: &mut Output<'_>,
     ) -> Result {
-        // A node refuses this too, but not if it still runs 0.2.0.
-        if is_head(key) && !self.0.delete {
-            let message =
-                "a manifest cannot be restored or swapped; run `kvs apply` instead".into();
-            return Err(CliError::Failed { code: "forbidden", message });
-        }
         let request =
             NodeRequest::write_key(Method::POST, &wait.append_to(key_path("cas", key)), key)
                 .header(CONTENT_TYPE, ContentType::json().as_str())

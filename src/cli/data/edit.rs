@@ -10,11 +10,11 @@ use std::process::Command;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, ETAG, IF_MATCH, IF_NONE_MATCH};
 
-use super::write::{WaitOption, guess_type, send_write, with_charset};
+use super::write::{WaitOption, decode_json, guess_type, send_write, with_charset};
 use crate::client::{Client, NodeRequest, content_type, header_text, key_path};
 use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
-use kvs_core::model::{ContentType, Key, json, quoted};
+use kvs_core::model::{ContentType, Key, json, quoted, text};
 
 pub(crate) const AFTER_HELP: &str = "\
 Examples:
@@ -53,12 +53,18 @@ pub(crate) async fn edit(client: &Client, key: &Key, out: &mut Output<'_>) -> Re
     let file = dir.path().join(file_name(key, is_json));
     fs::write(&file, &opened.value).map_err(CliError::file("write", &file))?;
     run_editor(&file)?;
-    let mut edited = fs::read(&file).map_err(CliError::file("read", &file))?;
-    if !opened.value.ends_with(b"\n") && edited.ends_with(b"\n") {
-        // Most editors add a trailing newline.
-        edited.pop();
+    let saved = fs::read(&file).map_err(CliError::file("read", &file))?;
+    // Only JSON is parsed. Any other value keeps the bytes that the editor has saved.
+    let decoded = |bytes: &[u8]| match text::decode(bytes) {
+        Ok(text) if is_json => text.as_bytes().to_vec(),
+        _ => bytes.to_vec(),
+    };
+    let (before, mut edited) = (decoded(&opened.value), decoded(&saved));
+    if !before.ends_with(b"\n") && edited.pop_if(|last| *last == b'\n').is_some() {
+        // Most editors add a trailing newline, which has two characters on Windows.
+        edited.pop_if(|last| *last == b'\r' && !before.ends_with(b"\r"));
     }
-    if edited == opened.value {
+    if edited == before {
         return out.line(&printable(&format!("{key} is unchanged")));
     }
     if edited.trim_ascii().is_empty() {
@@ -102,13 +108,10 @@ async fn write(
     is_json: bool,
     out: &mut Output<'_>,
 ) -> Result {
-    let checked = json::check(&edited);
-    if let (true, Err(problem)) = (is_json, &checked) {
-        let why =
-            format!("nothing was written because the value is no longer valid JSON: {problem}");
-        return Err(CliError::Usage(why));
+    if is_json && let Err(why) = decode_json(&edited, json::check) {
+        return Err(CliError::Usage(format!("nothing was written because the value {why}")));
     }
-    let fallback = if checked.is_ok() { "application/json" } else { "text/plain" };
+    let fallback = if json::check(&edited).is_ok() { "application/json" } else { "text/plain" };
     let fallback = ContentType::parse(fallback).map_err(CliError::usage)?;
     let content_type = with_charset(opened.content_type.clone().unwrap_or(fallback), &edited);
     let request = NodeRequest::write_key(Method::PUT, &(key_path("kv", key) + "?ttl=keep"), key);

@@ -10,15 +10,15 @@
 //! they start `kvs` again with an internal argument instead. See [`run_internal_step`].
 
 use std::ffi::OsString;
-use std::fs::{self, File};
+use std::fs::File;
 use std::future::poll_fn;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::task::Poll;
 use std::time::Duration;
 
+use procfs::process::{self, Stat, all_processes};
 use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::process::{
@@ -67,8 +67,8 @@ pub(crate) struct ChildJob {
     guard: Option<Child>,
     /// Processes that were our descendants before the command started, such as `> >(tee log)`.
     inherited: Vec<Pid>,
-    /// The variables that the command was given, as `NAME=value`.
-    env: Vec<String>,
+    /// The variables that the command was given.
+    env: Vec<(OsString, OsString)>,
     signals: Vec<(Signal, unix::Signal)>,
     terminal: Option<File>,
     wants_terminal: bool,
@@ -119,7 +119,7 @@ impl ChildJob {
             group,
             guard,
             inherited,
-            env: env.iter().map(|(name, value)| format!("{name}={value}")).collect(),
+            env: env.iter().map(|(name, value)| (name.into(), value.into())).collect(),
             signals,
             terminal,
             wants_terminal,
@@ -279,26 +279,20 @@ struct Process {
 }
 
 impl Process {
-    fn has_env(&self, variables: &[String]) -> bool {
-        let all =
-            fs::read(format!("/proc/{}/environ", self.id.as_raw_nonzero())).unwrap_or_default();
-        variables
-            .iter()
-            .all(|wanted| all.split(|byte| *byte == 0).any(|it| it == wanted.as_bytes()))
+    fn of(stat: &Stat) -> Option<Self> {
+        Some(Self { id: to_pid(stat.pid)?, parent: to_pid(stat.ppid)?, group: to_pid(stat.pgrp) })
     }
 
-    fn read(dir: &Path) -> Option<Self> {
-        let stat = fs::read(dir.join("stat")).ok()?;
-        let stat = String::from_utf8_lossy(&stat);
-        // The format is `id (name) state parent group ...`, and the name may contain anything.
-        let mut ids = stat.rsplit_once(") ")?.1.split(' ').skip(1).map(parse_pid);
-        let id = parse_pid(dir.file_name()?.to_str()?)?;
-        Some(Self { id, parent: ids.next()??, group: ids.next()? })
+    fn has_env(&self, variables: &[(OsString, OsString)]) -> bool {
+        let all = process::Process::new(self.id.as_raw_nonzero().get()).and_then(|it| it.environ());
+        let all = all.unwrap_or_default();
+        variables.iter().all(|(name, value)| all.get(name) == Some(value))
     }
 }
 
-fn parse_pid(text: &str) -> Option<Pid> {
-    Pid::from_raw(text.parse().ok().filter(|number| *number > 0)?)
+/// `/proc` shows -1 for the group of a process that is exiting, which `Pid::from_raw` does not allow.
+fn to_pid(number: i32) -> Option<Pid> {
+    Pid::from_raw(number.max(0))
 }
 
 /// Lists this process's descendants, including zombies, but not `skipped` or their descendants.
@@ -316,10 +310,10 @@ pub(crate) fn kill_descendants(ancestor: Option<Pid>) {
 
 fn descendants_of(ancestor: Option<Pid>, skipped: &[Pid]) -> Vec<Process> {
     // The IDs are meaningless if `/proc` belongs to another PID namespace.
-    let own = fs::read_link("/proc/self").ok().and_then(|id| parse_pid(id.to_str()?));
+    let own = process::Process::myself().ok().and_then(|own| Pid::from_raw(own.pid));
     let mut parents = Vec::from_iter(ancestor.filter(|_| own == Some(getpid())));
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    let mut all: Vec<_> = entries.filter_map(|entry| Process::read(&entry.path())).collect();
+    let all = all_processes().into_iter().flatten().flatten();
+    let mut all: Vec<_> = all.filter_map(|it| Process::of(&it.stat().ok()?)).collect();
     let mut found = Vec::new();
     while let Some(parent) = parents.pop() {
         for child in all.extract_if(.., |it| it.parent == parent && !skipped.contains(&it.id)) {
@@ -340,7 +334,7 @@ pub(crate) fn die_of_interrupt() {
 /// Runs the step that a [`ChildJob`] started this process for, and returns its result with the format
 /// for errors. Returns `None` for ordinary arguments.
 pub(crate) fn run_internal_step(arguments: &[OsString]) -> Option<(Result, Format)> {
-    let pid = |text: &OsString| parse_pid(text.to_str()?);
+    let pid = |text: &OsString| to_pid(text.to_str()?.parse().ok()?);
     match arguments {
         [step, parent, format, program, arguments @ ..] if step == LAUNCH => {
             let launched = launch(pid(parent)?, Command::new(program).args(arguments));

@@ -109,7 +109,12 @@ impl ImportLine {
                 "expected one JSON object per line, e.g. {\"key\":\"a\",\"data\":1}".to_owned()
             );
         }
-        let envelope: LineFields<'_> = serde_json::from_slice(line).map_err(|e| explain(&e))?;
+        let envelope: LineFields<'_> = serde_json::from_slice(line).map_err(|error| {
+            if error.is_syntax() && line.contains(&b'\r') {
+                return "its lines end with CR alone; save it with LF or CRLF".to_owned();
+            }
+            explain(&error)
+        })?;
         let (value, default_type) = match (envelope.data, envelope.text, envelope.data_base64) {
             (Some(json), None, None) => (json.get().as_bytes().to_vec(), ContentType::json()),
             (None, Some(text), None) => (text.into_bytes(), ContentType::text()),
@@ -166,7 +171,8 @@ fn explain(error: &serde_json::Error) -> String {
     }
     // The parser only sees one line, so its line number would be misleading.
     let words = text.rsplit_once(" at line ").map_or(text.as_str(), |(words, _)| words);
-    format!("{words} at column {}", error.column())
+    let verdict = if error.is_data() { "" } else { "not valid JSON: " };
+    format!("{verdict}{words} at column {}", error.column())
 }
 
 /// Yields each non-blank line, trimmed, with its number. Numbers start at 1 and count blank lines.
@@ -262,6 +268,7 @@ mod tests {
             (r#"{"key":"k","data":1,"content_type":""}"#, "content type"),
             (r#"{"key":"k","data":1,"expires_at":"tomorrow"}"#, "bad expires_at"),
             (r#"{"key":"k","data":1,"expires_at":1700000000000000}"#, "expected a string"),
+            ("{\"key\":\"k\",\"data\":1}\r{}", "CR alone"),
             (r#"{"key":"k","data":1,"data":2}"#, "duplicate field `data`"),
             (r#"{"key":"k","data":1,"tll":"1s"}"#, "unknown field `tll`; did you mean `ttl`?"),
             (r#"{"key":"k","value":1}"#, "did you mean `data`?"),

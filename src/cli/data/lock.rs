@@ -120,7 +120,7 @@ pub(crate) async fn lock(client: &Client, args: &Lock, format: Format) -> Result
 
 async fn acquire(client: &Client, args: &Lock) -> Result<Lease> {
     let taken = client.nodes.lock(&args.key, args.ttl, args.wait.unwrap_or(Duration::MAX)).await;
-    let lease = taken.map_err(|error| client.explain(error))?;
+    let lease = taken.map_err(|error| client.explain_for_each_node(error))?;
     lease.ok_or_else(|| CliError::timed_out(&format!("the lock {}", args.key)))
 }
 
@@ -143,7 +143,7 @@ async fn release(client: &Client, lease: Lease, ttl: Duration) -> Result<(), Str
     let finished_in_time = clock.instant() < expiry;
     let Err(error) = lease.try_release().await else { return Ok(()) };
     if error.code() != Some(Code::PreconditionFailed) {
-        let (left, error) = (duration::format(ttl), client.explain(error));
+        let (left, error) = (duration::format(ttl), client.explain_for_each_node(error));
         notice(&format!("cannot release the lock, which expires within {left}: {error}"));
         return Ok(());
     }
@@ -161,7 +161,7 @@ fn explain_loss(client: &Client, error: Error) -> String {
                 None => "it expired or another client removed it".to_owned(),
             }
         }
-        _ => client.explain(error).to_string(),
+        _ => client.explain_for_each_node(error).to_string(),
     }
 }
 

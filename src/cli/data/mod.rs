@@ -1,6 +1,9 @@
 //! Commands that read and write keys, and the options and formats that they share.
 
+pub(crate) mod append;
 pub(crate) mod cas;
+pub(crate) mod complete;
+pub(crate) mod consume;
 pub(crate) mod edit;
 pub(crate) mod export;
 pub(crate) mod history;

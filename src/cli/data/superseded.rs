@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use super::cas::{OwnedSwap, expect_version};
 use super::listing::{PAGE_ITEMS_MAX, PrefixArg, RawPage};
-use super::write::{TtlArg, TtlOption, WaitOption, parse_uuid, read_value, with_charset};
+use super::write::{TtlArg, TtlOption, WaitOption, parse_uuid, read_typed_value, with_charset};
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path, prefix_path, query_value};
 use crate::error::{CliError, Result};
 use crate::notice;
@@ -429,7 +429,8 @@ async fn resolving_swap(
             Ok(OwnedSwap::of_bytes(expected, &bytes, &content_type).with_ttl(ttl.or(same)))
         }
         Keep::Value(value) => {
-            let value = read_value(Some(value.clone()), &mut io::stdin().lock())?;
+            let way_out = "pass it on standard input";
+            let value = read_typed_value(Some(value.clone()), &mut io::stdin().lock(), way_out)?;
             // A manual merge most likely has the same type as its inputs.
             let inputs = [&report.lost].into_iter().chain(&report.winner);
             let inherited =

@@ -1,11 +1,11 @@
 //! The `txn` command.
 //!
-//! The transaction is checked for valid JSON and sent unchanged. The command succeeds regardless of
+//! The transaction is decoded, checked for valid JSON and sent. The command succeeds regardless of
 //! which branch runs.
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read};
 use std::path::Path;
 
 use reqwest::Method;
@@ -14,7 +14,7 @@ use serde::Deserialize;
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::write::{WaitOption, read_all};
+use super::write::{WaitOption, decode_json, read_all};
 use crate::client::{Client, CopiesOption, NodeRequest};
 use crate::error::{CliError, Result};
 use crate::output::envelope::{EnvelopeExt, Keyed, abbreviate, or_dash};
@@ -37,6 +37,7 @@ pub(crate) const AFTER_HELP: &str = r#"Example file:
       {"put": {"key": "app/stage", "text": "blue"}},
       {"put": {"key": "app/notice", "data": {"by": "me"}, "ttl": "30m"}},
       {"delete": {"key": "app/next"}},
+      {"append": {"prefix": "events/app", "text": "switched to blue"}},
       {"get": {"key": "app/limits"}}
     ],
     "failure": [{"get": {"key": "app/stage"}}],
@@ -48,9 +49,9 @@ lists are optional. `expected` accepts `uuid` and/or `timestamp`, or one of `dat
 `data_base64`, `absent` and `exists`. A transaction can only write each key once. Give it a unique
 `uuid` to make it safe to retry on the same node.
 
-Transactions are only atomic on a single node, so send all writes for a key to the same node. Other
-nodes receive the writes individually and may briefly show only some of them. The exception is a
-transaction on the strong keys of one group, `strong/@NAME/`, which a majority decides as a whole.
+A node decides a transaction alone, so send all writes for a key to the same node. Other nodes show
+its writes together, but decide conflicts key by key. The exception is a transaction on the strong
+keys of one group, `strong/@NAME/`, which a majority decides.
 
 The exit status is 0 whichever branch runs. In scripts, use `-o json` and check `succeeded`."#;
 
@@ -102,18 +103,15 @@ fn has_expiry(done: &TxnResult<'_>) -> bool {
 }
 
 fn read(from: &Path) -> Result<Vec<u8>> {
-    let text = if from.as_os_str() == "-" {
-        let what = "the transaction on standard input";
-        read_all(&mut io::stdin().lock(), Path::new("standard input"), what, TXN_BYTES_MAX)?
+    let (mut input, name): (Box<dyn Read>, _) = if from.as_os_str() == "-" {
+        (Box::new(io::stdin()), Path::new("standard input"))
     } else {
-        let fail = CliError::file("read", from);
-        let what = format!("the transaction in {}", from.display());
-        read_all(&mut File::open(from).map_err(fail)?, from, &what, TXN_BYTES_MAX)?
+        (Box::new(File::open(from).map_err(CliError::file("read", from))?), from)
     };
-    json::check(&text).map_err(|e| {
-        CliError::Usage(format!("the transaction is not valid JSON, so nothing was sent: {e}"))
-    })?;
-    Ok(text)
+    let what = format!("the transaction from {}", name.display());
+    let bytes = read_all(&mut input, name, &what, TXN_BYTES_MAX)?;
+    let text = decode_json(&bytes, json::check).map(Into::into);
+    text.map_err(|why| CliError::Usage(format!("nothing was sent, because {what} {why}")))
 }
 
 /// The transaction's uuid, and its keys, which the response does not always include.
@@ -159,6 +157,9 @@ fn row(done: &TxnResult<'_>, requested_key: Option<&str>) -> Vec<String> {
     match done {
         TxnResult::Put { key, uuid, timestamp } => {
             versioned("put", key, uuid, timestamp, "", "written")
+        }
+        TxnResult::Append { key, uuid, timestamp } => {
+            versioned("append", key, uuid, timestamp, "", "appended")
         }
         TxnResult::Patch { key, uuid, timestamp, data, .. } => {
             let value = data.as_deref().map_or("patched", RawValue::get);
@@ -267,7 +268,7 @@ mod tests {
             let (text, ended, requests) = send(bad, Format::Text, "{}");
             let error = ended.expect_err(bad);
             assert_eq!((text.as_str(), error.exit_code(), requests.len()), ("", 2, 0), "{bad}");
-            assert!(error.to_string().contains("not valid JSON"), "{error}");
+            assert!(error.to_string().contains("valid JSON"), "{error}");
         }
         let node = Canned::new(|_| response("200 OK", "", ""));
         let from = Path::new("no/such/file");

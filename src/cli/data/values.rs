@@ -12,7 +12,7 @@ use uuid::Uuid;
 
 use super::listing::ConsistencyOption;
 use super::write::{
-    Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, read_value, send_and_describe,
+    Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, read_json, send_and_describe,
     send_write, warn_if_written,
 };
 use crate::client::{Client, CopiesOption, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
@@ -21,7 +21,7 @@ use crate::output::Output;
 use crate::print_error;
 use crate::words::{count, parse_duration};
 use kvs_client::api::{Envelope, Erased, Written};
-use kvs_core::model::{Key, Prefix, duration, json};
+use kvs_core::model::{Key, Prefix, duration};
 
 const PUT_HELP: &str = r#"Examples:
   kvs put app/name hello
@@ -231,9 +231,7 @@ pub(crate) struct PatchArgs {
 }
 
 pub(crate) async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>) -> Result {
-    let patch = read_value(args.json, &mut io::stdin().lock())?.bytes;
-    json::check(&patch)
-        .map_err(|error| CliError::Usage(format!("the patch is not JSON: {error}")))?;
+    let patch = read_json("patch", args.json, &mut io::stdin().lock())?;
     let client = &client.with_copies(args.copies, args.key.is_strong(), args.retry.uuid).await?;
     let is_list = patch.trim_ascii_start().starts_with(b"[");
     let form = if is_list { "json-patch" } else { "merge-patch" };

@@ -43,9 +43,9 @@ pub(crate) async fn watch(
     out: &mut Output<'_>,
 ) -> Result {
     let started = client.nodes.watch(prefix, since, changes_only).await;
-    let mut events = started.map_err(|error| client.explain(error))?;
+    let mut events = started.map_err(|error| client.explain_for_each_node(error))?;
     loop {
-        let event = events.next().await.map_err(|error| client.explain(error))?;
+        let event = events.next().await.map_err(|error| client.explain_for_each_node(error))?;
         print_event(client, &event.name, &event.data, &event.id, out)?;
         out.flush()?;
     }

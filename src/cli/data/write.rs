@@ -1,5 +1,6 @@
 //! Options, input handling and result printing shared by the commands that write.
 
+use std::borrow::Cow;
 use std::ffi::{OsStr, OsString};
 use std::fmt;
 use std::fs::File;
@@ -17,7 +18,8 @@ use crate::error::{CliError, Result};
 use crate::output::{Output, SHORT_ID_CHARS};
 use crate::words::{WAIT_MAX, parse_duration, parse_wait};
 use kvs_client::api::Written;
-use kvs_core::model::{ContentType, Key, duration, json};
+use kvs_core::model::{ContentType, Key, duration, json, text};
+use kvs_runtime::input;
 
 /// The highest allowed setting of `limits.value_bytes_max`.
 pub(crate) const VALUE_BYTES_MAX: usize = 16 << 20;
@@ -63,7 +65,7 @@ fn is_short_id(text: &str) -> bool {
 /// The options that set a value's content type.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TypeOptions {
-    /// Validate the value as JSON and store it unchanged as application/json
+    /// Validate the value as JSON and store it as application/json, in UTF-8
     #[arg(long, conflicts_with = "content_type")]
     pub json: bool,
     /// Content type of the value. By default the key keeps its type if the value fits it.
@@ -73,33 +75,84 @@ pub(crate) struct TypeOptions {
 }
 
 impl TypeOptions {
-    /// Like [`read_value`], but a file must be what its name says, unless a type was chosen.
+    /// Like [`read_value`], but JSON is checked and decoded, unless a content type was chosen.
     pub(crate) fn read_value(
         &self,
         value: Option<OsString>,
         stdin: &mut dyn Read,
     ) -> Result<GivenValue> {
-        let path = value.as_ref().and_then(|it| it.as_bytes().strip_prefix(b"@")).map(Vec::from);
-        let given = read_value(value, stdin)?;
-        if self.content_type.is_none()
-            && let Some(path) = &path
-        {
-            check_file(OsStr::from_bytes(path).as_ref(), &given.bytes).map_err(|why| {
-                CliError::Usage(format!("{why}; to store it anyway, pass --content-type"))
+        if self.json {
+            let bytes = read_json("value", value, stdin).map_err(|error| {
+                error.context(|error| format!("{error}; omit --json to store any value"))
             })?;
+            Ok(GivenValue { bytes, content_type: None })
+        } else if self.content_type.is_some() {
+            read_value(value, stdin)
+        } else {
+            read_typed_value(value, stdin, "pass --content-type")
         }
-        Ok(given)
     }
+}
+
+/// Like [`read_value`], but a file must be what its name says. `way_out` tells how to avoid that.
+pub(crate) fn read_typed_value(
+    value: Option<OsString>,
+    stdin: &mut dyn Read,
+    way_out: &str,
+) -> Result<GivenValue> {
+    let path = value.as_deref().and_then(file_of).map(Path::to_owned);
+    let mut given = read_value(value, stdin)?;
+    if let Some(path) = path {
+        let checked = checked_file(&path, &given.bytes)
+            .map_err(|why| CliError::Usage(format!("{why}; to store it anyway, {way_out}")))?;
+        given.bytes = checked.into();
+    }
+    Ok(given)
+}
+
+/// Like [`read_value`], but returns decoded text that has passed [`json::check`].
+pub(crate) fn read_json(
+    what: &str,
+    value: Option<OsString>,
+    stdin: &mut dyn Read,
+) -> Result<Vec<u8>> {
+    let file = value.as_deref().and_then(file_of).map(|path| format!(" in {}", path.display()));
+    let bytes = read_value(value, stdin)?.bytes;
+    let text = decode_json(&bytes, json::check);
+    let text = text.map_err(|why| format!("the {what}{} {why}", file.unwrap_or_default()));
+    text.map(Into::into).map_err(CliError::Usage)
+}
+
+/// Decodes JSON as it was saved, and returns the UTF-8 that has passed `check`. The error completes
+/// a sentence about the input.
+pub(crate) fn decode_json(
+    bytes: &[u8],
+    check: fn(&[u8]) -> serde_json::Result<()>,
+) -> Result<Cow<'_, [u8]>, String> {
+    let text = match text::decode(bytes).map_err(|why| format!("is not valid JSON: {why}"))? {
+        Cow::Borrowed(text) => Cow::Borrowed(text.as_bytes()),
+        Cow::Owned(text) => Cow::Owned(text.into_bytes()),
+    };
+    check(&text).map_err(|error| json::verdict(&error))?;
+    Ok(text)
+}
+
+/// Returns the decoded text of a file that is named like JSON, and the exact bytes of any other.
+pub(crate) fn checked_file<'a>(path: &Path, bytes: &'a [u8]) -> Result<Cow<'a, [u8]>, String> {
+    if !guess_type(path).is_some_and(|it| it.is_json()) {
+        return Ok(bytes.into());
+    }
+    decode_json(bytes, json::check_document).map_err(|why| format!("{} {why}", path.display()))
 }
 
 /// Fails, with the file and the line, if a file is named like JSON but is not JSON.
 pub(crate) fn check_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
-    if !guess_type(path).is_some_and(|it| it.is_json()) {
-        return Ok(());
-    }
-    // Visual Studio writes a byte-order mark, and RFC 8259 lets parsers skip it.
-    let text = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
-    json::check(text).map_err(|why| format!("{} is not valid JSON: {why}", path.display()))
+    checked_file(path, bytes).map(drop)
+}
+
+/// Returns the file that an argument of the form `@FILE` names.
+fn file_of(value: &OsStr) -> Option<&Path> {
+    value.as_bytes().strip_prefix(b"@").map(|path| Path::new(OsStr::from_bytes(path)))
 }
 
 /// A value supplied by the user.
@@ -114,7 +167,7 @@ pub(crate) struct GivenValue {
 ///
 /// Empty input is an error unless `-` was given, so that forgetting the value does not wipe the
 /// key.
-pub(crate) fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
+fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Result<GivenValue> {
     let is_asked_for = value.is_some();
     let Some(value) = value.filter(|value| value != "-") else {
         let what = "the value on standard input";
@@ -127,11 +180,10 @@ pub(crate) fn read_value(value: Option<OsString>, stdin: &mut dyn Read) -> Resul
         }
         return Ok(GivenValue { bytes, content_type: None });
     };
-    let Some(path) = value.as_bytes().strip_prefix(b"@").map(OsStr::from_bytes) else {
+    let Some(path) = file_of(&value) else {
         return Ok(GivenValue { bytes: value.into_vec(), content_type: None });
     };
-    let path = Path::new(path);
-    let mut file = File::open(path).map_err(|error| {
+    let mut file = input::path(path).and_then(File::open).map_err(|error| {
         CliError::Usage(format!(
             "cannot read {}: {error}; `@FILE` reads a file, so use standard input for a value \
              that starts with `@`",
@@ -163,11 +215,6 @@ impl GivenValue {
         retry: &Retry,
     ) -> Result<(ContentType, Option<String>)> {
         if options.json {
-            json::check(&self.bytes).map_err(|e| {
-                CliError::Usage(format!(
-                    "the value is not JSON: {e}; omit --json to store it anyway"
-                ))
-            })?;
             return Ok((ContentType::json(), None));
         }
         if let Some(chosen) = options.content_type {

@@ -304,7 +304,7 @@ async fn send_heartbeats(connection: &ClientOptions, prefix: &Prefix) -> Result 
     let mut client = Client::open(connection)?;
     loop {
         let request = NodeRequest::for_this_node(Method::POST, &prefix_path("rollout", prefix));
-        // The follower says what is wrong with its node, and one of 0.1.0 has no use for this.
+        // The follower says what is wrong with its node.
         if client.fetch(request, HEARTBEAT).await.is_err() {
             client = Client::open(connection).unwrap_or(client);
         }
@@ -550,10 +550,7 @@ impl<'a> Follower<'a> {
         };
         self.check_not_outdated(&manifests).await?;
         // Other commands have yet to pass.
-        let contents: String = applies
-            .iter()
-            .flat_map(|it| [it.manifest.hash.as_str(), &it.stored.head.private])
-            .collect();
+        let contents = layers::fingerprint(&files);
         let hash =
             hash_of(json!([contents, self.args.check, self.args.reload]).to_string().as_bytes());
         let earlier = self.earlier.as_ref();
@@ -675,18 +672,25 @@ impl<'a> Follower<'a> {
             // This is the last chance if a command kills the follower.
             let _ = self.send_reports().await;
         }
-        let Self { args, client, versions, .. } = self;
+        let Self { args, client: node, versions, layers, .. } = self;
         // A busy node must not make the whole download start again.
-        let client = client.wait_if_busy(true);
+        let client = node.wait_if_busy(true);
         versions.prune();
         for (name, file) in versions.prepare_draft(files)? {
-            let key = key_of(&file.prefix, name.as_str())?;
+            let key = key_of(&file.prefix, file.listed_as.as_str())?;
             let bytes = read_file(&client, &key, &file.hash).await?;
-            let changed = || incomplete_error(&file.prefix, name.as_str(), "changed");
+            let changed = || incomplete_error(&file.prefix, file.listed_as.as_str(), "changed");
             versions.add(&name, &file, &bytes.ok_or_else(changed)?)?;
         }
         let new = versions.commit_draft(hash)?;
         versions.save_attempt(attempt)?;
+        // The commands may take long. If one kills the follower, the saved attempt will tell.
+        let installing = FollowerReport { is_installing: true, ..general_failure(NO_FILES.into()) };
+        for Layer { report, reporter, .. } in layers {
+            if report.as_ref().is_some_and(|it| it.manifest.is_nil()) {
+                let _ = reporter.send(node, &installing).await;
+            }
+        }
         let checked = hook::run(args.check.as_deref(), &new, args.timeout).await;
         checked.map_err(|why| failure("failed", format!("the check {why}")))?;
         if let Some(name) = args.check.as_ref().and_then(|_| first_altered(&new, files)) {

@@ -6,6 +6,9 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::data::import::ignored::{IgnoreRules, Kind};
+use crate::data::import::unicode::normal_path;
+
 /// The mode of a submodule in the index.
 const SUBMODULE: &[u8] = b" 160000 ";
 /// The tag of an entry that a sparse checkout may leave out.
@@ -14,6 +17,7 @@ const SKIPPED: &[u8] = b"S ";
 /// The paths that git tracks under a directory, including those of its submodules.
 #[derive(Default)]
 pub(super) struct Tracked {
+    /// In their normal form, because git on a Mac records other names than the disk has.
     pub files: BTreeSet<PathBuf>,
     /// What has never been checked out, unless `.kvsignore` names it.
     pub absent: Vec<PathBuf>,
@@ -23,14 +27,12 @@ impl Tracked {
     /// Fails with the reason if git cannot tell.
     pub(super) fn under(dir: &Path) -> Result<Self, String> {
         let mut tracked = Self::default();
-        tracked.add(dir, Path::new(""))?;
+        tracked.add(dir, Path::new(""), &mut IgnoreRules::new(dir, &[Kind::Kvs])?)?;
         Ok(tracked)
     }
 
-    fn add(&mut self, root: &Path, below: &Path) -> Result<(), String> {
+    fn add(&mut self, root: &Path, below: &Path, rules: &mut IgnoreRules) -> Result<(), String> {
         let dir = root.join(below);
-        let excluded = run(&dir, "ls-files -z -c -i --exclude-per-directory=.kvsignore")?;
-        let excluded: BTreeSet<_> = excluded.split(|byte| *byte == 0).collect();
         for entry in run(&dir, "ls-files -z -t --stage")?.split(|byte| *byte == 0) {
             let mut fields = entry.splitn(2, |byte| *byte == b'\t');
             let Some((facts, name)) = fields.next().zip(fields.next()) else { continue };
@@ -44,15 +46,16 @@ impl Tracked {
             } else {
                 facts.starts_with(SKIPPED) && whole.symlink_metadata().is_err()
             };
-            if excluded.contains(name) {
+            // The walk that reads the files reports an ignore file that cannot be used.
+            if rules.excludes(&path, is_submodule) == Ok(true) {
                 continue;
             }
             if is_absent {
                 self.absent.push(path);
             } else if is_submodule {
-                self.add(root, &path)?;
+                self.add(root, &path, rules)?;
             } else {
-                self.files.insert(path);
+                self.files.insert(normal_path(&path));
             }
         }
         Ok(())

@@ -1,6 +1,7 @@
 //! The prefixes that a follower combines into one directory: the common files, and an overlay if it
 //! has one. Each is a *layer*, with its own applies and its own status.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use reqwest::header::{ETAG, IF_NONE_MATCH};
@@ -9,6 +10,7 @@ use super::report::Reporter;
 use super::versions::{Files, WantedFile};
 use super::{StoredHead, failure, not_applied, read_head, read_keys};
 use crate::client::{Client, NodeRequest, header_text, prefix_path};
+use crate::data::import::unicode::normal_form;
 use crate::error::{CliError, Result};
 use kvs_client::api::manifest::{
     FileList, FollowerReport, ListedFile, MANIFEST_HEAD, ManifestHead, list_hash,
@@ -90,12 +92,8 @@ pub(super) struct InUse {
     hash: String,
 }
 
-/// Describes the applies that are in use, with a line `TIME HASH PREFIX` for each layer. Without an
-/// overlay, the note has only the time, as 0.4.0 expects.
+/// Describes the applies that are in use, with a line `TIME HASH PREFIX` for each layer.
 pub(super) fn format_note(layers: &[Layer<'_>], manifests: &[AppliedManifest]) -> String {
-    if let [only] = manifests {
-        return only.applied_at.clone();
-    }
     let line = |(layer, it): (&Layer<'_>, &AppliedManifest)| {
         format!("{} {} {}", it.applied_at, it.hash, layer.prefix)
     };
@@ -103,6 +101,7 @@ pub(super) fn format_note(layers: &[Layer<'_>], manifests: &[AppliedManifest]) -
 }
 
 /// Tells each layer which of its applies is in use. A line about another prefix says nothing of that.
+/// Until 0.5.0, a follower without an overlay stored only the time.
 pub(super) fn load_note(layers: &mut [Layer<'_>], note: &str) {
     let mut lines = note.lines();
     for layer in layers {
@@ -150,11 +149,12 @@ pub(super) fn merge(layers: &[Layer<'_>], applies: &[Apply]) -> Result<Files, St
                  members; run `kvs apply` on a member"
             ));
         }
-        merged.extend(apply.files.clone());
+        merged =
+            if merged.is_empty() { apply.files.clone() } else { cover(&merged, &apply.files)? };
     }
     for (name, file) in &merged {
-        for (end, _) in name.as_str().match_indices('/') {
-            if let Ok(parent) = Key::parse(name.as_str().split_at(end).0)
+        for (parent, _) in splits(name).skip(1) {
+            if let Ok(parent) = Key::parse(parent)
                 && let Some(other) = merged.get(&parent).filter(|it| it.prefix != file.prefix)
             {
                 return Err(format!(
@@ -169,6 +169,50 @@ pub(super) fn merge(layers: &[Layer<'_>], applies: &[Apply]) -> Result<Files, St
     Ok(merged)
 }
 
+/// Lays the `overlay` over the `common` files. Names that differ only in their Unicode form are the
+/// same name. They keep the common form, because that is the one which the site's programs open.
+fn cover(common: &Files, overlay: &Files) -> Result<Files, String> {
+    let paths = common.keys().flat_map(splits);
+    let spellings: BTreeMap<_, _> = paths.map(|(path, _)| (normal_form(path), path)).collect();
+    let mut own = BTreeMap::new();
+    let mut merged = Files::new();
+    for (name, file) in overlay {
+        if own.insert(normal_form(name.as_str()), file).is_some() {
+            return Err(format!(
+                "{}/ has two files called {}, whose names differ only in their Unicode form; delete \
+                 one of them",
+                file.prefix,
+                quoted(name.as_str())
+            ));
+        }
+        let respelled = splits(name)
+            .find_map(|(path, rest)| Some([spellings.get(&normal_form(path))?, rest].concat()));
+        let name = Key::parse(respelled.as_deref().unwrap_or(name.as_str()))
+            .map_err(|why| format!("{}: {why}", quoted(name.as_str())))?;
+        merged.insert(name, file.clone());
+    }
+    for (name, file) in common {
+        let file = own.get(&normal_form(name.as_str())).copied().unwrap_or(file);
+        merged.insert(name.clone(), file.clone());
+    }
+    Ok(merged)
+}
+
+/// Splits `name` at its end, and then after each of its directories, innermost first.
+fn splits(name: &Key) -> impl Iterator<Item = (&str, &str)> {
+    let name = name.as_str();
+    let ends = name.rmatch_indices('/').map(|(end, _)| end);
+    std::iter::once(name.len()).chain(ends).map(|end| name.split_at(end))
+}
+
+/// Covers the names, contents and modes of the merged `files`, but not a file that the overlay hides.
+pub(super) fn fingerprint(files: &Files) -> String {
+    let listed = |it: &WantedFile| ListedFile(it.hash.clone(), it.is_executable);
+    let list: FileList = files.iter().map(|(name, it)| (name.clone(), listed(it))).collect();
+    let private = files.iter().filter(|(_, it)| it.is_private).map(|(name, _)| name.clone());
+    list_hash(&list) + &ManifestHead::mark_private(&list, &private.collect())
+}
+
 /// Returns the files among `keys`, if they are those that `head` covers.
 fn listed_files(prefix: &Prefix, keys: Vec<AppliedKey>, head: &ManifestHead) -> Option<Files> {
     let listed = keys.into_iter().filter(|key| !key.unlisted);
@@ -178,9 +222,10 @@ fn listed_files(prefix: &Prefix, keys: Vec<AppliedKey>, head: &ManifestHead) -> 
         return None;
     }
     let private = head.private_among(list.keys());
-    let wanted = |(name, ListedFile(hash, is_executable))| {
+    let wanted = |(name, ListedFile(hash, is_executable)): (Key, _)| {
         let is_private = private.contains(&name);
-        (name, WantedFile { prefix: prefix.clone(), hash, is_executable, is_private })
+        let (prefix, listed_as) = (prefix.clone(), name.clone());
+        (name, WantedFile { prefix, listed_as, hash, is_executable, is_private })
     };
     Some(list.into_iter().map(wanted).collect())
 }

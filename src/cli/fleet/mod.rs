@@ -24,12 +24,13 @@ mod versions;
 use uuid::Uuid;
 
 use crate::client::{Client, key_path, prefix_path};
+use crate::data::import::source::is_site;
 use crate::error::{CliError, Result};
 use crate::output::envelope::EnvelopeExt as _;
 use kvs_client::api::Envelope;
 use kvs_client::api::manifest::{MANIFEST_HEAD, ManifestHead, short_hash};
 use kvs_client::api::rollout::Rollout;
-use kvs_core::model::{Key, NodeId, Prefix, SiteNumber};
+use kvs_core::model::{Key, Prefix};
 
 fn parse_prefix(text: &str) -> Result<Prefix, String> {
     match Prefix::parse(text).map_err(|error| error.to_string())? {
@@ -59,10 +60,6 @@ struct StoredHead {
     uuid: Uuid,
     /// Any client of a site may have written such a head. Nobody can forge a member's origin.
     is_from_site: bool,
-}
-
-pub(crate) fn is_site(origin: Uuid) -> bool {
-    SiteNumber::of_node(NodeId::from_u128(origin.as_u128())).is_some()
 }
 
 /// Returns `None` if the prefix has no valid head.

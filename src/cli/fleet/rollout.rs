@@ -20,6 +20,8 @@ use kvs_runtime::clock::Clock;
 
 /// The shortest pause between two requests. A slow response makes it longer.
 const POLL: Duration = Duration::from_millis(200);
+/// How long the first request is repeated without `--wait`. A wrong URL must still fail soon.
+const FIRST_READ_PATIENCE: Duration = Duration::from_secs(2);
 /// How many keys, and how many sites in each state, are named without `--wide`.
 const NAMED_MAX: usize = 20;
 
@@ -32,7 +34,8 @@ Every site that may read the prefix is expected to run `kvs follow`. The exit st
 them run the last apply, or did when they were last connected. The exit status is 1 if a site has
 failed or has not sent its status, or if the keys no longer match the manifest (the list of files
 that `kvs apply` wrote). Waiting ends early once a site has failed and the other connected sites
-have sent their status.
+have sent their status. A site that has never connected is listed, but the command waits for it only
+if you name it with --site, or if no site has connected yet.
 
 The exit status is also 1 if none of the sites is connected, because the apply may have cut them all
 off. With --ignore-away, it is enough that a site confirmed this apply before it disconnected.
@@ -58,13 +61,40 @@ pub(crate) struct Gate {
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     pub(super) wait: Option<Duration>,
     /// Expect only this site to run the apply (repeatable). Use this if other sites may read the
-    /// prefix but do not follow it
+    /// prefix but do not follow it, or to wait for a site's first connection
     #[arg(long = "site", value_name = "NAME", value_delimiter = ',')]
     sites: Vec<String>,
     /// Ignore sites that have been disconnected since before the apply. At least one site must
     /// still confirm the apply
     #[arg(long)]
     ignore_away: bool,
+}
+
+impl Gate {
+    /// Makes a command's first request, which the client does not repeat because no node has answered
+    /// yet. A lost connection must not fail a pipeline that is prepared to wait.
+    pub(super) async fn first_read<T>(&self, read: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let clock = Clock::system();
+        let (began, patience) = (clock.instant(), self.wait.unwrap_or(FIRST_READ_PATIENCE));
+        let mut is_quiet = self.wait.is_none();
+        loop {
+            let error = match read().await {
+                Err(error) if may_pass(&error) && clock.instant() - began < patience => error,
+                ended => return ended,
+            };
+            if !std::mem::replace(&mut is_quiet, true) {
+                notice(&format!("waiting: {error}"));
+            }
+            sleep(POLL).await;
+        }
+    }
+}
+
+/// A proxy whose connection to the node drops answers with an error of its own.
+fn may_pass(error: &CliError) -> bool {
+    error.is_transient()
+        || error.code() == "unreachable"
+        || (error.code() == "no_kvs_node" && error.is_in_doubt())
 }
 
 pub(crate) async fn rollout(client: &Client, args: &RolloutArgs, out: &mut Output<'_>) -> Result {
@@ -81,10 +111,13 @@ pub(super) async fn check_rollout(
 ) -> Result {
     let rollout = Rollout::default();
     let mut watch = Watch { client, prefix, gate, awaited, rollout, last_error: None };
-    let first = watch.read(client).await?;
+    let clock = Clock::system();
+    let began = clock.instant();
+    let first = gate.first_read(async || watch.read(client).await).await?;
     watch.on_response(first)?;
     if let Some(most) = gate.wait {
-        timeout(most, watch.wait(out.is_json())).await.unwrap_or(Ok(()))?;
+        let left = most.saturating_sub(clock.instant() - began);
+        timeout(left, watch.wait(out.is_json())).await.unwrap_or(Ok(()))?;
     }
     let Watch { rollout, last_error, .. } = watch;
     let shown = print_rollout(prefix, &rollout, out).and_then(|()| out.flush());
@@ -142,7 +175,7 @@ impl Watch<'_> {
 
     fn is_undecided(&self) -> bool {
         let rollout = &self.rollout;
-        // The keys of an apply reach other members one by one.
+        // A very large apply can reach other members in pieces.
         let may_be_arriving = rollout.drift.iter().any(|it| it.kind != "added");
         rollout.manifest.is_none()
             || count_in_state(rollout, "pending") > 0
@@ -199,14 +232,19 @@ fn has_fallen_silent(rollout: &Rollout, site: &SiteProgress) -> bool {
     site.state == "away" && times.is_some_and(|(heard_at, it)| *heard_at >= it.applied_at)
 }
 
+fn has_never_connected(site: &SiteProgress) -> bool {
+    site.state == "away" && site.last_contact_at.is_none()
+}
+
 /// How many sites have yet to report.
 fn missing_count(gate: &Gate, rollout: &Rollout) -> u64 {
-    let away = if gate.ignore_away && confirmed_count(rollout) > 0 {
-        rollout.sites.iter().filter(|site| has_fallen_silent(rollout, site)).count() as u64
-    } else {
-        count_in_state(rollout, "away")
-    };
-    count_in_state(rollout, "pending") + away
+    let ignores_away = gate.ignore_away && confirmed_count(rollout) > 0;
+    // A site that has never connected has no files to break, but some site has to confirm the apply.
+    let ignores_new = gate.sites.is_empty() && !rollout.sites.iter().all(has_never_connected);
+    let awaited = (rollout.sites.iter().filter(|site| site.state == "away"))
+        .filter(|site| !ignores_new || !has_never_connected(site))
+        .filter(|site| !ignores_away || has_fallen_silent(rollout, site));
+    count_in_state(rollout, "pending") + awaited.count() as u64
 }
 
 /// Whether the gate needs a site that runs the apply right now, and has none.

@@ -45,6 +45,8 @@ const OTHERS: u32 = 0o077;
 pub(super) struct WantedFile {
     /// The layer that it comes from.
     pub prefix: Prefix,
+    /// Its name in that layer, which may have another Unicode form than the name that it gets.
+    pub listed_as: Key,
     pub hash: String,
     pub is_executable: bool,
     pub is_private: bool,
@@ -190,7 +192,8 @@ impl Versions {
     pub(super) fn prepare_draft(&mut self, files: &Files) -> Result<Files> {
         let draft = self.root.join(DRAFT);
         let modes: Vec<_> = files.iter().map(|(name, file)| (name.clone(), file.mode())).collect();
-        let is_reused = self.drafted == modes && self.trust.check_tree(&draft).is_ok();
+        let is_reused =
+            !modes.is_empty() && self.drafted == modes && self.trust.check_tree(&draft).is_ok();
         if !is_reused {
             self.discard_draft();
             dir_builder().create(&draft).map_err(CliError::file("create", &draft))?;

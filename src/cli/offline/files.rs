@@ -1,14 +1,12 @@
 //! Reads and writes certificates, private keys and secrets. No file is overwritten without `force`.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use crate::error::{CliError, Result};
-
-/// Far larger than any real certificate or key.
-const FILE_BYTES_MAX: u64 = 1 << 20;
+use kvs_runtime::input;
 
 /// Creates `dir` and its missing parents.
 pub(crate) fn make_dir(dir: &Path) -> Result {
@@ -68,12 +66,14 @@ fn create(path: &Path, text: &str) -> io::Result<()> {
     written
 }
 
-/// Reads up to 1 MiB from a text file.
+/// Reads a small text file.
 pub(crate) fn read(path: &Path) -> Result<String> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|f| f.take(FILE_BYTES_MAX).read_to_string(&mut text));
-    read.map_err(CliError::file("read", path))?;
-    Ok(text)
+    input::read_text(path).map_err(CliError::file("read", path))
+}
+
+/// Like [`read`], but a missing file counts as empty.
+pub(crate) fn read_optional(path: &Path) -> Result<String> {
+    if path.exists() { read(path) } else { Ok(String::new()) }
 }
 
 #[cfg(test)]

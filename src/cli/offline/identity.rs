@@ -118,7 +118,7 @@ pub(crate) fn write_ca(dir: &Path, signer: Option<&Path>, force: bool) -> Result
     let sign = |signer: &Path| {
         let read = |name| files::read(&signer.join(name));
         let old = (&*read("ca.pem")?, &*read("ca-key.pem")?);
-        let earlier = read(CHAIN).unwrap_or_default();
+        let earlier = files::read_optional(&signer.join(CHAIN))?;
         certificate::cross_sign(&clock, old, (&cert_pem, &key_pem), &earlier)
             .map_err(CliError::usage)
     };
@@ -138,7 +138,11 @@ pub(crate) fn write_ca(dir: &Path, signer: Option<&Path>, force: bool) -> Result
 fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[PathBuf; 2]> {
     check_name(name)?;
     let read = |name: &str| {
-        files::read(&dir.join(name)).map_err(|error| {
+        let file = dir.join(name);
+        files::read(&file).map_err(|error| {
+            if file.exists() {
+                return error;
+            }
             let dir = dir.display();
             CliError::Usage(format!("{error}; create a CA with `kvs cert ca --dir {dir}`"))
         })
@@ -151,7 +155,7 @@ fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[
     let hosts = if hosts.is_empty() { before() } else { hosts.to_vec() };
     let (cert_pem, key_pem) = certificate::make_node(&Clock::system(), &ca, &ca_key, name, &hosts)
         .map_err(CliError::usage)?;
-    let cert_pem = cert_pem + &files::read(&dir.join(CHAIN)).unwrap_or_default();
+    let cert_pem = cert_pem + &files::read_optional(&dir.join(CHAIN))?;
     files::write_pair((&cert, &cert_pem), (&key, &key_pem), force)?;
     Ok([cert, key])
 }

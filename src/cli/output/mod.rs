@@ -21,7 +21,7 @@ use kvs_runtime::escape::{escape_invisible, is_invisible};
 /// A shortened UUID keeps its last digits, because the first ones are a timestamp.
 pub(crate) const SHORT_ID_CHARS: usize = 8;
 /// The table columns whose times are shown relative to now on a terminal.
-const TIME_COLUMNS: [&str; 5] = ["TIME", "CONTACT", "EXPIRES", "MERGED", "LAST SYNC"];
+const TIME_COLUMNS: [&str; 6] = ["TIME", "CONTACT", "COMPLETE", "EXPIRES", "MERGED", "LAST SYNC"];
 
 /// Longer than any key, but small enough for a `u16` column width.
 const CELL_CHARS_MAX: usize = 8192;
@@ -79,6 +79,11 @@ impl<'a> Output<'a> {
 
     pub(crate) fn is_terminal(&self) -> bool {
         self.terminal.is_some()
+    }
+
+    /// Whether a table may take this many columns without wrapping, or may wrap.
+    pub(crate) fn has_room_for(&self, columns: u16) -> bool {
+        self.wide || self.terminal.is_none_or(|width| width >= columns)
     }
 
     pub(crate) fn is_wide(&self) -> bool {

@@ -52,6 +52,11 @@ fn every_command_parses() {
         "kvs history k --limit 3 -o json",
         &format!("kvs history k --get {uuid}"),
         &format!("kvs history k --restore {uuid}"),
+        "kvs append sales/7 -5 --json --copies 2",
+        "kvs append sales/7 --lines --json",
+        "kvs consume sales --ack --follow --gap-wait 0 --page-size 1000",
+        "kvs complete sales --until 2h --wait 1h",
+        "kvs complete --until 2027-01-04T18:00:00+01:00",
         "kvs txn -",
         "kvs txn changes.json -o json",
         "kvs scan",
@@ -123,6 +128,11 @@ fn contradictions_are_usage_errors() {
         "kvs superseded --resolve k --get @file",
         &format!("kvs superseded --lost {uuid}"),
         &format!("kvs superseded --resolve k --expect-uuid {uuid}"),
+        "kvs append sales/7 v --lines",
+        "kvs append sales/7 v --ttl 1h",
+        "kvs consume sales --follow",
+        "kvs consume sales --page-size 1001",
+        "kvs complete sales --until soon",
         "kvs txn",
         "kvs scan /",
         "kvs scan --limit 0",
@@ -165,9 +175,6 @@ fn every_command_and_every_flag_has_help() {
         walk(inner, "kvs");
     }
     assert!(command.render_long_help().to_string().contains("Exit status: 0 success"));
-    let version = command.get_version().unwrap().strip_prefix(kvs_server::VERSION).unwrap();
-    // A library from elsewhere lacks the patch, and any other build of the tests must have it.
-    assert_eq!(version.contains("unpatched"), option_env!("ROCKSDB_LIB_DIR").is_some());
 }
 
 #[test]

@@ -308,6 +308,23 @@ func (c *Client) ListWith(ctx context.Context, prefix string, options ListOption
 	}
 }
 
+// Append adds an entry to the log under prefix, once, even if the client retries the request. It
+// returns the entry's id, which is the key that the node has chosen, or "" if the append succeeded
+// but its first response was lost.
+//
+// Append fails with "strong_prefix" if prefix is under strong/. It otherwise encodes and fails like
+// Put.
+func (c *Client) Append(ctx context.Context, prefix string, value any) (id string, err error) {
+	r := request{method: "POST", path: "/log/" + quote(prefix), kind: write}
+	if r.body, err = encode(value, envelope{}); err != nil {
+		return "", err
+	}
+	var entry struct{ Key string }
+	got, err := c.nodes.send(ctx, r, &entry)
+	c.seen.remember(got, entry.Key)
+	return entry.Key, err
+}
+
 // WaitForCopies waits until that many nodes have this client's last write of key on disk, or a later
 // write of the key, and returns how many do. After a transaction, name any key that it has written
 // to wait for all of its writes. The client asks the node that accepted the write, once.
@@ -336,7 +353,6 @@ func (c *Client) WaitForCopies(
 
 // IsConnected reports whether the node that serves this client's local keys is connected to another
 // member (or to a hub, if the node is a site). If no node answers, it returns false and no error.
-// It fails with "feature_disabled" if the node is older than 0.3.0.
 func (c *Client) IsConnected(ctx context.Context) (bool, error) {
 	return c.nodes.isConnected(ctx, c.nodes.current(false), len(c.nodes.endpoints))
 }

@@ -21,7 +21,7 @@ type Mirror struct {
 
 // Mirror returns a complete copy of prefix and the keys under it, which stays current until ctx
 // ends. Unless onChange is nil, it is called once the copy is complete, and after each change. A
-// transaction that was committed on the mirror's node appears in the copy all at once.
+// transaction appears in the copy all at once, whichever node accepted it.
 //
 // If Mirror cannot get the first copy, it fails with one of the errors that Client lists.
 func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirror)) (*Mirror, error) {

@@ -125,8 +125,6 @@ func (n *nodes) mayPass(e *Error) bool {
 func (n *nodes) isConnected(ctx context.Context, node, count int) (bool, error) {
 	for ; count > 0; node, count = n.after(node), count-1 {
 		switch said, failed := n.health(ctx, node, n.timeout); {
-		case failed == nil && said.Replication == nil:
-			return false, &Error{Code: "feature_disabled", Detail: "upgrade the node to kvs 0.3.0"}
 		case failed == nil:
 			return said.Replication.Connected, nil
 		case !failed.temporary:
@@ -138,7 +136,7 @@ func (n *nodes) isConnected(ctx context.Context, node, count int) (bool, error) 
 
 type health struct {
 	Unready, Mode any
-	Replication   *replication
+	Replication   replication
 }
 
 type replication struct {
@@ -167,8 +165,7 @@ func (n *nodes) state(ctx context.Context, node int) state {
 	if failed != nil {
 		return state{}
 	}
-	// Releases before 0.3.0 do not say.
-	r := or(said.Replication, &replication{Connected: true, CaughtUp: true, Strong: true})
+	r := said.Replication
 	// A site is meant to work offline.
 	return state{
 		hasAnswered: true,

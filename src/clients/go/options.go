@@ -3,15 +3,13 @@ package kvs
 import (
 	"context"
 	"errors"
-	"fmt"
+	"net/url"
 	"os"
 	"runtime"
 	"strings"
 	"sync/atomic"
 	"time"
 )
-
-const tokenFileBytesMax = 64 << 10 // a node accepts no more for all the headers of a request
 
 // Option changes a setting of a Client.
 type Option func(*nodes)
@@ -58,14 +56,16 @@ func New(urls, token, ca string, options ...Option) (*Client, error) {
 	}
 	// No error quotes the URLs, which may contain a secret.
 	for _, one := range strings.Split(or(urls, "http://127.0.0.1:8080"), ",") {
-		one = strings.TrimRight(strings.TrimSpace(one), "/")
-		if !strings.HasPrefix(one, "http://") && !strings.HasPrefix(one, "https://") {
-			return nil, errors.New("each URL must start with http:// or https://")
-		}
 		if strings.ContainsAny(one, "?#@") {
 			return nil, errors.New("a node's URL cannot have a user name, a query or a fragment")
 		}
-		n.endpoints = append(n.endpoints, endpoint{one, connections, &n.token})
+		parsed, err := url.Parse(strings.TrimRight(strings.TrimSpace(one), "/"))
+		if err != nil || (parsed.Scheme != "http" && parsed.Scheme != "https") || parsed.Host == "" {
+			return nil, errors.New("each URL must start with http:// or https://, and name a host")
+		}
+		e := endpoint{parsed.String(), connections, &n.token, new(atomic.Bool)}
+		e.hasUncheckedPath.Store(parsed.Path != "")
+		n.endpoints = append(n.endpoints, e)
 	}
 	c := &Client{nodes: n, turns: &turns{queues: map[string]*queue{}}}
 	// The probes end with their client, which therefore needs no Close.
@@ -76,27 +76,14 @@ func New(urls, token, ca string, options ...Option) (*Client, error) {
 }
 
 // UseTokenFile makes each request read the token from the file at path. Call it before the first
-// request. It fails if the file cannot be read, or is larger than 64 KiB.
+// request. It fails if the file cannot be read, is not text, or is larger than 64 KiB.
 func (c *Client) UseTokenFile(path string) error {
 	c.nodes.token.file = path
-	_, err := readFile("token", path, tokenFileBytesMax)
+	text, err := readText("token", path, tokenFileBytesMax)
+	if text != "" {
+		c.nodes.token.text.Store(text)
+	}
 	return err
-}
-
-// readFile leaves the path out of its error, because it may be a token in the wrong place.
-func readFile(kind, path string, limit int64) (content []byte, err error) {
-	file, err := os.Open(path)
-	if err == nil {
-		defer file.Close()
-		content, err = readAll(file, limit)
-	}
-	if cause := errors.Unwrap(err); cause != nil {
-		err = cause
-	}
-	if err != nil {
-		return nil, fmt.Errorf("cannot read the %s file: %w", kind, err)
-	}
-	return content, nil
 }
 
 type accessToken struct {
@@ -107,8 +94,8 @@ type accessToken struct {
 func (t *accessToken) current() string {
 	if t.file != "" {
 		// The file may be empty or missing for a moment while it is replaced.
-		if text, _ := readFile("token", t.file, tokenFileBytesMax); len(text) > 0 {
-			t.text.Store(string(text))
+		if text, _ := readText("token", t.file, tokenFileBytesMax); strings.TrimSpace(text) != "" {
+			t.text.Store(text)
 		}
 	}
 	return strings.TrimSpace(t.text.Load().(string))

@@ -132,7 +132,7 @@ func (n *nodes) attempt(
 	ctx context.Context, node int, r request, uuid string, inDoubt bool, into any,
 ) (string, *Error) {
 	timeout := or(r.timeout, n.timeout)
-	uploadTime := time.Duration(len(r.body.data)) * (time.Second / uploadBytesPerSecond)
+	uploadTime := r.body.uploadTime()
 	if uploadTime > timeout {
 		// A frozen node would otherwise look like a slow upload.
 		if _, failed := n.health(ctx, node, timeout); failed != nil && failed.status == 0 {
@@ -154,6 +154,10 @@ func (n *nodes) attempt(
 	}
 	m := message{r.method, r.path, headers, r.body.data, timeout + uploadTime}
 	return n.endpoints[node].fetch(ctx, m, into)
+}
+
+func (b body) uploadTime() time.Duration {
+	return time.Duration(len(b.data)) * (time.Second / uploadBytesPerSecond)
 }
 
 // interrupted is the error of a call whose context has ended before it sent anything.

@@ -54,7 +54,7 @@ func (s *seenWrites) remember(got reply, keys ...string) {
 		s.writes, s.order = map[string]*list.Element{}, list.New()
 	}
 	for _, key := range keys {
-		if got.seen != "" && !isStrong(key) {
+		if got.seen != "" && key != "" && !isStrong(key) {
 			s.remove(s.writes[key])
 			s.writes[key] = s.order.PushBack(seenWrite{key, got.seen, seenClock(), got.node})
 		}

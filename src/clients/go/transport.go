@@ -7,7 +7,6 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
-	"crypto/x509"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -32,14 +31,11 @@ func newHTTPClient(ca string, timeout time.Duration) (*http.Client, error) {
 		MaxIdleConnsPerHost: 2 * inFlightMax,
 	}
 	if ca != "" {
-		pem, err := readFile("CA", ca, responseBytesMax)
+		roots, err := readCA(ca)
 		if err != nil {
 			return nil, err
 		}
-		transport.TLSClientConfig = &tls.Config{RootCAs: x509.NewCertPool()}
-		if !transport.TLSClientConfig.RootCAs.AppendCertsFromPEM(pem) {
-			return nil, fmt.Errorf("%s has no certificate", ca)
-		}
+		transport.TLSClientConfig = &tls.Config{RootCAs: roots}
 	}
 	// Following a redirect would turn a write into a read that succeeds.
 	stay := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
@@ -48,9 +44,10 @@ func newHTTPClient(ca string, timeout time.Duration) (*http.Client, error) {
 
 // endpoint is one node.
 type endpoint struct {
-	url   string
-	http  *http.Client
-	token *accessToken
+	url              string
+	http             *http.Client
+	token            *accessToken
+	hasUncheckedPath *atomic.Bool
 }
 
 type message struct {
@@ -75,6 +72,57 @@ func (e endpoint) fetch(ctx context.Context, m message, into any) (seen string, 
 
 // send passes a successful response to consume.
 func (e endpoint) send(ctx context.Context, m message, consume func(http.Header, io.Reader) error) *Error {
+	if e.hasUncheckedPath.Load() {
+		if failed := e.checkPath(ctx, m.timeout); failed != nil {
+			return failed
+		}
+	}
+	return e.exchange(ctx, m, func(response *http.Response, body io.Reader) (*Error, error) {
+		// A node also serves Consul's API, whose reads carry that index.
+		if response.Header.Get("Kvs-Node") == "" || response.Header.Get("X-Consul-Index") != "" {
+			return e.fromProxy(response.StatusCode), nil
+		}
+		if response.StatusCode >= 300 {
+			problem, err := readAll(body, responseBytesMax)
+			return e.rejection(response, problem), err
+		}
+		return nil, consume(response.Header, body)
+	})
+}
+
+// checkPath checks that the URL's path leads to the root of the API. A proxy may serve the API under
+// any path. But under a node's own /v1 or /kv, a request would succeed with another meaning.
+func (e endpoint) checkPath(ctx context.Context, timeout time.Duration) *Error {
+	probe := message{method: "GET", path: "/health/live", timeout: timeout}
+	failed := e.exchange(ctx, probe, func(response *http.Response, body io.Reader) (_ *Error, err error) {
+		status, isNode := response.StatusCode, response.Header.Get("Kvs-Node") != ""
+		if isTemporary(status) || (!isNode && e.fromProxy(status).temporary) {
+			return nil, fmt.Errorf("its health check has returned status %d", status)
+		}
+		var all []byte
+		// The stream of a watch would never end.
+		if isNode && strings.Contains(response.Header.Get("Content-Type"), "json") {
+			all, err = readAll(body, responseBytesMax)
+		}
+		// A proxy need not pass on every route.
+		if !isNode || (status == 200 && bytes.HasPrefix(all, []byte(`{"status"`))) {
+			return nil, err
+		}
+		detail := e.url + " is not the root of kvs's API; remove the path from the URL"
+		return &Error{Code: "bad_request", Detail: detail}, err
+	})
+	if failed == nil {
+		e.hasUncheckedPath.Store(false)
+	} else {
+		failed.inDoubt = false // the caller's request has not been sent
+	}
+	return failed
+}
+
+// exchange passes any response to judge, which returns its verdict, or why it cannot read the body.
+func (e endpoint) exchange(
+	ctx context.Context, m message, judge func(*http.Response, io.Reader) (*Error, error),
+) *Error {
 	var isSent atomic.Bool
 	trace := &httptrace.ClientTrace{GotConn: func(httptrace.GotConnInfo) { isSent.Store(true) }}
 	attempt, cancel := context.WithCancel(httptrace.WithClientTrace(ctx, trace))
@@ -104,21 +152,15 @@ func (e endpoint) send(ctx context.Context, m message, consume func(http.Header,
 		return unavailable(err)
 	}
 	defer response.Body.Close()
-	if response.Header.Get("Kvs-Node") == "" {
-		return e.fromProxy(response.StatusCode)
-	}
-	body := timedReader{response.Body, timer, m.timeout}
-	if response.StatusCode >= 300 {
-		problem, err := readAll(body, responseBytesMax)
-		if err != nil {
-			return unavailable(err)
-		}
-		return e.rejection(response, problem)
-	}
-	if err := consume(response.Header, body); err != nil {
+	failed, err := judge(response, timedReader{response.Body, timer, m.timeout})
+	if err != nil {
 		return unavailable(err)
 	}
-	return nil
+	return failed
+}
+
+func isTemporary(status int) bool {
+	return status == 408 || status == 429 || (502 <= status && status <= 504)
 }
 
 func (e endpoint) unavailable(reason string, inDoubt bool) *Error {
@@ -155,7 +197,7 @@ func (e endpoint) rejection(response *http.Response, body []byte) *Error {
 		freshUUID: problem.FreshUUID,
 		seen:      response.Header.Get("Kvs-Seen"),
 		status:    status,
-		temporary: status == 408 || status == 429 || (502 <= status && status <= 504 && !isFinal),
+		temporary: isTemporary(status) && !isFinal,
 		inDoubt:   (status == 500 || status == 502 || status == 504) && problem.Code != "not_seen_yet",
 	}
 }

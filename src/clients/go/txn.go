@@ -43,6 +43,13 @@ func (c *Client) Txn(ctx context.Context, txn any) (outcome Outcome, err error) 
 	if _, writes = lists.Failure.keys(); outcome.Succeeded {
 		_, writes = lists.Success.keys()
 	}
+	for _, result := range outcome.Results {
+		// An append has no key until it has run.
+		var one struct{ Append struct{ Key string } }
+		if json.Unmarshal(result, &one) == nil {
+			writes = append(writes, one.Append.Key)
+		}
+	}
 	c.seen.remember(got, writes...)
 	// As with a swap, an earlier attempt may be why the comparisons have failed.
 	if got.inDoubt && !r.isStrong && !outcome.Succeeded {

@@ -1,5 +1,7 @@
 // The calls of a Client. index.d.ts describes them.
 
+import { askComplete } from './complete.js';
+import { Consumer } from './consumer.js';
 import { KvsError, ifFound, only } from './error.js';
 import { Lock } from './lock.js';
 import { Mirror } from './mirror.js';
@@ -173,6 +175,26 @@ export class Client {
   async txn(lists, options) {
     const { signal } = checked(options, 'signal');
     return runTxn(this.#nodes, lists, signal);
+  }
+
+  /** @type {Api['append']} */
+  async append(prefix, value, options) {
+    const { signal } = checked(options, 'signal');
+    const request = { ...this.#request('POST', 'log', prefix, 'write', signal), seen: [] };
+    const reply = await send(this.#nodes, { ...request, body: encode(value) });
+    if (reply.body) this.#nodes.seen.remember([reply.body.key], reply);
+    return reply.body?.key;
+  }
+
+  /** @type {Api['consume']} */
+  async consume(prefix, options) {
+    const set = checked(options, 'gapWait', 'onGap', 'follow', 'signal');
+    return new Consumer(this.#nodes, prefix, set).entries();
+  }
+
+  /** @type {Api['complete']} */
+  async complete(prefix, options) {
+    return askComplete(this.#nodes, prefix, checked(options, 'until', 'wait', 'signal'));
   }
 
   /** @type {Api['waitForCopies']} */

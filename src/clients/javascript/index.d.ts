@@ -61,6 +61,25 @@ export interface WatchOptions extends CallOptions {
   changesOnly?: boolean;
 }
 
+export interface ConsumeOptions extends CallOptions {
+  /** How many seconds a writer's later entries wait for a missing one. The default is 60. */
+  gapWait?: number;
+  /** Is called and awaited before the entry that follows a gap. The default emits a warning. */
+  onGap?: (gap: Gap) => unknown;
+  /**
+   * If false, the loop ends once the member has no entry left to deliver. In an outage, the
+   * consumer then fails like any other call.
+   */
+  follow?: boolean;
+}
+
+export interface CompleteOptions extends CallOptions {
+  /** A Date, a time in RFC 3339, or a duration ago such as `'2h'`. The default is now. */
+  until?: Date | string;
+  /** How many seconds to wait for the sites that are behind. The default is 0. */
+  wait?: number;
+}
+
 export interface LockOptions {
   /** If this process dies, the lock is free after this many seconds. The default is 15. */
   ttl?: number;
@@ -131,6 +150,52 @@ export interface Outcome {
   /** The indexes of the comparisons that have failed. */
   failed: number[];
   results: any[];
+}
+
+/** Consecutive entries of one writer that have not arrived. */
+export interface Gap {
+  /** How the id of the first one begins. */
+  first: string;
+  /** `null` if the end of their run is unknown. There may then be none. */
+  count: number | null;
+}
+
+export interface LogEntry {
+  /** The entry's key, which is the same if the entry is delivered again. */
+  id: string;
+  value: any;
+  version: Version;
+  /** Whether a later entry of the same writer has already been acknowledged. */
+  late: boolean;
+  /** The gaps before this entry. */
+  missing: Gap[];
+  /**
+   * Marks the entry as done, without a request. The consumer deletes such entries before its next
+   * poll, and when it ends.
+   */
+  ack(): void;
+}
+
+/** A site whose writes may not all have reached the member. */
+export interface SiteBehind {
+  name: string;
+  state: 'connected' | 'away' | 'never';
+  /** The member has all of the site's writes from before this time. */
+  completeUntil?: Date;
+  /** How many unsent writes the site last reported. */
+  unsent?: number;
+  /** Whether its disk was replaced or damaged, and nobody has accepted the loss yet. */
+  mayHaveLost: boolean;
+}
+
+export interface Completeness {
+  /** Whether no site is `behind`. */
+  complete: boolean;
+  /** The time that was asked about. */
+  until: Date;
+  /** How many sites may write under the prefix. */
+  sites: number;
+  behind: SiteBehind[];
 }
 
 export interface Change {
@@ -373,6 +438,37 @@ export class Client {
   txn(lists: Txn, options?: CallOptions): Promise<Outcome>;
 
   /**
+   * Adds an entry to the log under `prefix`, once, even if the client retries the request. Returns
+   * the entry's id, which is the key that the node has chosen, or `undefined` if the append
+   * succeeded but its first response was lost.
+   *
+   * @throws {KvsError} `strong_prefix` if the prefix is under `strong/`.
+   * @throws The errors of `put`.
+   */
+  append(prefix: string, value: unknown, options?: CallOptions): Promise<string | undefined>;
+
+  /**
+   * Yields the entries that were appended under `prefix`, each writer's in order. An entry comes
+   * again until you call its `ack`. Once a member has answered, the consumer waits through outages,
+   * as a watch does.
+   *
+   * The consumer ends when you leave the `for await` loop, call `return`, or abort the signal. It
+   * then sends the remaining acknowledgements, and throws if that fails.
+   *
+   * @throws {KvsError} The loop throws `feature_disabled` if the node is a site, the errors that
+   *   {@link Client} lists, or the signal's reason.
+   */
+  consume(prefix: string, options?: ConsumeOptions): Promise<AsyncGenerator<LogEntry, void>>;
+
+  /**
+   * Says whether the client's member has all that the sites wrote under `prefix` before
+   * `options.until`. Sites that are behind are reported in the result, not as an error.
+   *
+   * @throws {KvsError} `feature_disabled` if the node is a site.
+   */
+  complete(prefix: string, options?: CompleteOptions): Promise<Completeness>;
+
+  /**
    * Yields the current values of `prefix` and the keys under it, then `ready`, and then each
    * change. The call resolves once a node has answered. The watch lasts until you leave the `for
    * await` loop or the signal aborts, even while no node answers.
@@ -389,7 +485,7 @@ export class Client {
   /**
    * Returns a complete copy of `prefix` and the keys under it, which stays current until you close
    * it or the signal aborts. Calls `onChange(mirror)` once the copy is complete, and after each
-   * change. A transaction that was committed on the mirror's node appears in the copy all at once.
+   * change. A transaction appears in the copy all at once, whichever node accepted it.
    *
    * @throws {KvsError} The errors that {@link Client} lists, if the client cannot get the first
    *   copy.
@@ -416,8 +512,6 @@ export class Client {
   /**
    * Returns whether the node that serves this client's local keys is connected to another member
    * (or to a hub, if the node is a site). This is false if no node answers.
-   *
-   * @throws {KvsError} `feature_disabled` if the node is older than 0.3.0.
    */
   isConnected(options?: CallOptions): Promise<boolean>;
 }

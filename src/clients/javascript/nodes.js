@@ -4,7 +4,7 @@
 // first node of the list that works. A client leaves a node when that node fails a call. From then
 // on it probes the earlier nodes in the background, and returns to the first that has recovered.
 
-import { KvsError, only } from './error.js';
+import { only } from './error.js';
 import { Lane } from './lanes.js';
 import { settings } from './options.js';
 import { SeenWrites } from './seen.js';
@@ -112,7 +112,6 @@ export class Nodes {
     for (const node of nodes) {
       try {
         const { replication } = await this.health(node, this.timeoutMs, { signal });
-        if (!replication) throw new KvsError('feature_disabled', 'upgrade the node to kvs 0.3.0');
         return replication.connected;
       } catch (error) {
         signal?.throwIfAborted();
@@ -171,10 +170,8 @@ export class Nodes {
    */
   async state(node, context) {
     const health = await this.health(node, this.timeoutMs / 3, context).catch(() => undefined);
-    if (!health) return undefined;
-    // Releases before 0.3.0 do not say.
-    const said = health.replication ?? {};
-    const { site = false, connected = true, caught_up = true, strong = true } = said;
+    if (!health?.replication) return undefined;
+    const { site, connected, caught_up, strong } = health.replication;
     // A site is meant to work offline.
     return {
       isUsable: !health.unready && !health.mode && (site || caught_up), // calls may return to it

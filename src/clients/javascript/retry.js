@@ -8,7 +8,7 @@ import { sleep } from './transport.js';
 
 export const PAUSE_MS = 100;
 // Buffers hide the progress of an upload, so a body gets the time that it needs at this rate.
-const UPLOAD_BYTES_PER_MS = 10;
+export const UPLOAD_BYTES_PER_MS = 10;
 // The voters give every attempt of a strong write the same one of these answers.
 const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
 

@@ -6,12 +6,13 @@ import { setTimeout as delay } from 'node:timers/promises';
 import { urlToHttpOptions } from 'node:url';
 
 import { Failure } from './error.js';
-import { parse } from './value.js';
+import { isPlain, parse } from './value.js';
 
 // Large enough for the biggest scan page after base64 encoding. It is also the limit of an event.
 const RESPONSE_BYTES_MAX = 128 << 20;
 const CONNECT_MS_MIN = 2000;
 const TIMER_MS_MAX = 2 ** 31 - 1; // a longer timer would fire at once
+const TEMPORARY = [408, 429, 502, 503, 504];
 
 /**
  * @typedef {object} Context
@@ -32,16 +33,20 @@ export class Endpoint {
   #url;
   #token;
   #ca;
+  #path;
+  #hasUncheckedPath;
 
   /**
    * @param {URL} url
    * @param {import('./options.js').Token} token
-   * @param {Buffer} [ca]
+   * @param {string} [ca]
    */
   constructor(url, token, ca) {
     this.#url = url;
     this.#token = token;
     this.#ca = ca;
+    this.#path = url.pathname.replace(/\/+$/, '');
+    this.#hasUncheckedPath = this.#path !== '';
   }
 
   /**
@@ -53,7 +58,9 @@ export class Endpoint {
   async fetch(method, path, message) {
     const { pieces, seen } = await this.send(method, path, message);
     try {
-      return { body: parse(await this.#readAll(pieces), message.isExact), seen };
+      const body = parse(await this.#readAll(pieces), message.isExact);
+      if (!isPlain(body)) throw this.#fromProxy(200);
+      return { body, seen };
     } catch (cause) {
       throw cause instanceof SyntaxError ? this.unavailable(cause.message, true) : cause;
     }
@@ -65,7 +72,58 @@ export class Endpoint {
    * @param {string} path
    * @param {Message & Context} message
    */
-  async send(method, path, { data, headers, timeoutMs, signal, ref = true }) {
+  async send(method, path, message) {
+    if (this.#hasUncheckedPath) await this.#checkPath(message);
+    const { status, headers, pieces, discard } = await this.#exchange(method, path, message);
+    const seen = headers['kvs-seen']?.toString();
+    // A node also serves Consul's API, whose reads carry that index.
+    if (!headers['kvs-node'] || headers['x-consul-index']) {
+      discard();
+      throw this.#fromProxy(status);
+    }
+    if (status >= 300) {
+      const failure = this.#rejection(status, await this.#readAll(pieces));
+      // Unlike a full disk, a full register is full on every node.
+      failure.isTemporary &&= failure.code !== 'storage_full' || 'retry-after' in headers;
+      throw Object.assign(failure, { seen });
+    }
+    return { pieces, seen };
+  }
+
+  /**
+   * Checks that the URL's path leads to the root of the API. A proxy may serve the API under any
+   * path. But under a node's own `/v1` or `/kv`, a request would succeed with another meaning.
+   * @param {Message & Context} message
+   */
+  async #checkPath({ timeoutMs, signal, ref }) {
+    /** @type {(error: Failure) => never} the caller's request has not been sent */
+    const notSent = (error) => {
+      throw Object.assign(error, { inDoubt: false });
+    };
+    const probe = this.#exchange('GET', '/health/live', { timeoutMs, signal, ref });
+    const { status, headers, pieces, discard } = await probe.catch(notSent);
+    const isNode = 'kvs-node' in headers;
+    // The stream of a watch would never end.
+    const isJson = isNode && headers['content-type']?.includes('json');
+    const body = isJson ? await this.#readAll(pieces).catch(notSent) : void discard();
+    if (TEMPORARY.includes(status) || (!isNode && this.#fromProxy(status).isTemporary)) {
+      throw this.unavailable(`its health check has returned status ${status}`, false);
+    }
+    // A proxy need not pass on every route.
+    if (isNode && !(status === 200 && body?.startsWith('{"status"'))) {
+      const advice = "is not the root of kvs's API; remove the path from the URL";
+      throw new Failure('bad_request', `${this.#url.origin}${this.#path} ${advice}`);
+    }
+    this.#hasUncheckedPath = false;
+  }
+
+  /**
+   * Returns any response. Either read its `pieces`, or `discard` it.
+   * @param {string} method
+   * @param {string} path
+   * @param {Message & Context} message
+   */
+  async #exchange(method, path, { data, headers, timeoutMs, signal, ref = true }) {
     if (signal?.aborted) throw this.unavailable('aborted', false);
     const isTls = this.#url.protocol === 'https:';
     // Given a URL, Node.js 18 would ignore `path` for HTTPS.
@@ -75,7 +133,7 @@ export class Endpoint {
       hostname,
       port,
       method,
-      path: this.#url.pathname.replace(/\/$/, '') + path,
+      path: this.#path + path,
       headers: Object.fromEntries(allHeaders.filter(([, value]) => value)),
       ca: this.#ca,
     });
@@ -123,20 +181,11 @@ export class Endpoint {
         clearTimeout(timer);
       }
     }
-    const status = response.statusCode ?? 0;
-    const seen = response.headers['kvs-seen']?.toString();
-    if (!response.headers['kvs-node']) {
+    const discard = () => {
       clearTimeout(timer);
       response.destroy();
-      throw this.#fromProxy(status);
-    }
-    if (status >= 300) {
-      const failure = this.#rejection(status, await this.#readAll(pieces()));
-      // Unlike a full disk, a full register is full on every node.
-      failure.isTemporary &&= failure.code !== 'storage_full' || 'retry-after' in response.headers;
-      throw Object.assign(failure, { seen });
-    }
-    return { pieces: pieces(), seen };
+    };
+    return { status: response.statusCode ?? 0, headers: response.headers, pieces: pieces(), discard };
   }
 
   /**
@@ -184,7 +233,7 @@ export class Endpoint {
       current: problem.current,
       freshUuid: problem.fresh_uuid,
       status,
-      isTemporary: [408, 429, 502, 503, 504].includes(status),
+      isTemporary: TEMPORARY.includes(status),
       inDoubt: [500, 502, 504].includes(status) && problem.code !== 'not_seen_yet',
     });
   }

@@ -26,7 +26,9 @@ export async function runTxn(nodes, lists, signal) {
     signal,
   });
   const hasSucceeded = reply.body?.succeeded;
-  nodes.seen.remember(keysOf((hasSucceeded ? success : failure).filter(isWrite)), reply);
+  const appended = reply.body?.results?.filter((/** @type {object} */ it) => 'append' in it) ?? [];
+  const writes = [...(hasSucceeded ? success : failure).filter(isWrite), ...appended];
+  nodes.seen.remember(keysOf(writes), reply);
   // As with a swap, an earlier attempt may be why the comparisons have failed.
   if (reply.inDoubt && !keys.some(isStrong) && !hasSucceeded) {
     throw new KvsError('outcome_unknown', 'an earlier attempt may have run the transaction');
@@ -40,7 +42,7 @@ function comparison(fields) {
   return { ...fields, expected: expectation(/** @type {any} */ (fields.expected)) };
 }
 
-/** @type {(operations: object[]) => string[]} */
-const keysOf = (operations) => operations.flatMap(Object.values).map(({ key = '' }) => key);
+/** @type {(operations: object[]) => string[]} an append has no key until it has run */
+const keysOf = (operations) => operations.flatMap(Object.values).flatMap(({ key }) => key ?? []);
 /** @type {(operation: object) => boolean} */
 const isWrite = (operation) => !('get' in operation);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, IF_MATCH, IF_NONE_MATCH};
@@ -13,9 +13,13 @@ use tokio::time::{Instant, sleep, timeout};
 use uuid::Uuid;
 
 use crate::api::code::Code;
+use crate::api::log::Completeness;
 use crate::api::{Copies, Envelope, History, ScanPage, Written};
+use crate::complete::complete;
+use crate::consumer::Consumer;
 use crate::error::{Error, Result};
 use crate::lock::Lock;
+use crate::log_reader::{ConsumeOptions, LogReader};
 use crate::mirror::Mirror;
 use crate::mutexes::KeyMutexes;
 use crate::nodes::Nodes;
@@ -25,7 +29,7 @@ use crate::transport::{KVS_SEEN, key_path, prefix_path, query_value};
 use crate::txn::{Outcome, Txn};
 use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Version, parse_key};
 use crate::watch::{Purpose, Watch};
-use kvs_core::model::{ContentType, Key, Prefix, duration};
+use kvs_core::model::{ContentType, Key, Prefix, Timestamp, duration};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -343,6 +347,56 @@ impl Client {
         txn.run(&self.nodes).await
     }
 
+    /// Appends an entry to the log under `prefix`. Returns the entry's id, which is its key, or `None`
+    /// if the append succeeded but its first response was lost. A retry never appends twice.
+    ///
+    /// # Errors
+    /// As [`Self::put`]. A prefix under `strong/` gets [`Code::StrongPrefix`].
+    pub async fn append(&self, prefix: &str, value: impl Into<Value>) -> Result<Option<Key>> {
+        let (path, value) = (prefix_path("log", &parse_prefix(prefix)?), value.into());
+        let request = Request::new(Method::POST, path, Kind::Write, false);
+        let request = request.header(CONTENT_TYPE, value.content_type).body(value.bytes);
+        let reply = self.nodes.send::<Written<'_>>(request).await?;
+        let Ok(Written { key, .. }) = reply.body else { return Ok(None) };
+        self.nodes.seen.remember(&key, reply.seen.as_deref(), reply.node);
+        Ok(Some(key))
+    }
+
+    /// Returns an endless consumer of the logs under `prefix`. The nodes must be members, not sites.
+    ///
+    /// # Errors
+    /// [`Error::Invalid`] if the prefix is malformed. Other errors come from [`Consumer::next`].
+    pub fn consume(&self, prefix: &str) -> Result<Consumer> {
+        self.consume_with(prefix, ConsumeOptions::default())
+    }
+
+    /// Like [`Self::consume`], but with options, such as stopping once the log is empty.
+    ///
+    /// # Errors
+    /// As [`Self::consume`].
+    pub fn consume_with(&self, prefix: &str, options: ConsumeOptions) -> Result<Consumer> {
+        Ok(Consumer::new(LogReader::new(self.nodes.clone(), parse_prefix(prefix)?, options)))
+    }
+
+    /// Asks a member whether it has all that the sites wrote before `until`, or before now. Only the
+    /// sites that may write under `prefix` count. Waits up to `wait` for the answer to be yes.
+    ///
+    /// # Errors
+    /// Sites that are behind are not an error, so only the [common errors](Self#common-errors).
+    pub async fn complete(
+        &self,
+        prefix: &str,
+        until: Option<SystemTime>,
+        wait: Duration,
+    ) -> Result<Completeness> {
+        let until = until.map(|time| {
+            let micros =
+                time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
+            Timestamp::saturating(u64::try_from(micros).unwrap_or(u64::MAX))
+        });
+        complete(&self.nodes, &parse_prefix(prefix)?, until, wait).await
+    }
+
     /// Waits until `copies` nodes have this client's last write of `key` on disk, or a later write of
     /// the key, and returns how many do. After a transaction, name any key that it has written to
     /// wait for all of its writes. The client asks the node that accepted the write, once.
@@ -437,7 +491,7 @@ impl Client {
     /// a hub, if the node is a site). This is false if no node answers.
     ///
     /// # Errors
-    /// [`Error::BadResponse`] if the node is older than 0.3.0.
+    /// Fails if a node refuses the request, or its answer is not that of a kvs node.
     pub async fn is_connected(&self) -> Result<bool> {
         self.nodes.is_connected(self.nodes.starting_at(self.nodes.local())).await
     }

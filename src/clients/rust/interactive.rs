@@ -10,6 +10,7 @@
 //! - A read fails over after an internal error, and a strong write leaves an overloaded node.
 //! - A lock may be a local key.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,15 +18,19 @@ use std::time::Duration;
 use reqwest::Response;
 use uuid::Uuid;
 
+use crate::api::log::Completeness;
+use crate::complete::complete;
 use crate::error::{Error, Result};
 use crate::lock::Lock;
+use crate::log_reader::ConsumeOptions;
+pub use crate::log_reader::LogReader;
 use crate::nodes::Nodes;
 use crate::options::Options;
 pub use crate::request::Request;
 use crate::retry::Body;
 use crate::transport::{Endpoint, Event};
 use crate::watch::{Purpose, Watch};
-use kvs_core::model::{Key, Prefix};
+use kvs_core::model::{Key, Prefix, Timestamp};
 
 /// Sends requests to one node, and fails over to the next. Clones share the node in use.
 #[derive(Clone)]
@@ -107,17 +112,47 @@ impl Client {
         Lock::acquire_any(self.nodes.clone(), key.clone(), ttl, timeout).await
     }
 
+    /// Like [`crate::Client::consume_with`], but yields whole pages.
+    #[must_use]
+    pub fn read_log(&self, prefix: &Prefix, options: ConsumeOptions) -> LogReader {
+        LogReader::new(self.nodes.clone(), prefix.clone(), options)
+    }
+
+    /// Like [`crate::Client::complete`].
+    ///
+    /// # Errors
+    /// Fails if no node is running, or if a node refuses the request.
+    pub async fn complete(
+        &self,
+        prefix: &Prefix,
+        until: Option<Timestamp>,
+        wait: Duration,
+    ) -> Result<Completeness> {
+        complete(&self.nodes, prefix, until, wait).await
+    }
+
+    /// Adds the other nodes' errors to the `error` with which a watch or a lock has just failed.
+    #[must_use]
+    pub fn failure(&self, error: Error) -> Failure {
+        let nodes = self.by_url(self.nodes.last_errors.lock().clone());
+        Failure { error, nodes, is_in_doubt: false, may_pass: false, uuid: None }
+    }
+
+    fn by_url(&self, errors: BTreeMap<usize, Error>) -> Vec<(String, Error)> {
+        let url = |node| self.nodes.endpoint(node).url().to_owned();
+        errors.into_iter().map(|(node, error)| (url(node), error)).collect()
+    }
+
     async fn retry<B: Body>(&self, request: Request) -> Result<B, Box<Failure>> {
         let failed = match self.nodes.retry(&request, None).await {
             Ok((body, ..)) => return Ok(body),
             Err(failed) => *failed,
         };
-        let url = |node| self.nodes.endpoint(node).url().to_owned();
         Err(Box::new(Failure {
             is_in_doubt: failed.doubt.is_some(),
             may_pass: self.nodes.is_transient(&failed.error),
             error: failed.doubt.unwrap_or(failed.error),
-            nodes: failed.errors.into_iter().map(|(node, error)| (url(node), error)).collect(),
+            nodes: self.by_url(failed.errors),
             uuid: failed.uuid.filter(|_| request.is_strong),
         }))
     }

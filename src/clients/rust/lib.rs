@@ -4,7 +4,8 @@
 #![doc = include_str!("swap.rs")]
 //! ```
 //!
-//! - [`Client`] reads, writes, swaps, watches and locks. It retries wherever that is safe.
+//! - [`Client`] reads, writes, swaps, watches, locks and consumes logs. It retries wherever that
+//!   is safe.
 //! - [`api`] has the JSON types and error codes of every route.
 //! - [`interactive`] is the client of the `kvs` command, which sends raw requests.
 //! - [`transport`] sends a single request to any route.
@@ -13,10 +14,13 @@
 
 pub mod api;
 mod client;
+mod complete;
+mod consumer;
 mod error;
 pub mod interactive;
 mod lanes;
 mod lock;
+mod log_reader;
 mod mirror;
 mod mutexes;
 mod nodes;
@@ -30,10 +34,13 @@ mod value;
 mod watch;
 
 pub use api::code::Code;
+pub use api::log::{Completeness, Gap, SiteBehind};
 pub use client::{Client, ListOptions};
+pub use consumer::{Consumer, LogEntry};
 pub use error::{Error, Rejection, Result};
 pub use kvs_core::model::{Key, Prefix, Timestamp};
 pub use lock::Lock;
+pub use log_reader::ConsumeOptions;
 pub use mirror::Mirror;
 pub use options::{Options, read_token_file};
 pub use txn::{Operation, OperationResult, Outcome, Txn};

@@ -17,9 +17,8 @@ type Values = Arc<BTreeMap<String, Value>>;
 
 /// An in-memory copy of a prefix, which a background task keeps current until you drop the mirror.
 ///
-/// A transaction that was committed on the mirror's node appears in the copy all at once. While no
-/// node answers, the mirror keeps its last values. JSON values come without leading or trailing
-/// whitespace.
+/// A transaction appears in the copy all at once, whichever node accepted it. While no node answers,
+/// the mirror keeps its last values. JSON values come without leading or trailing whitespace.
 pub struct Mirror {
     nodes: Arc<Nodes>,
     /// The node that the copy comes from.
@@ -62,7 +61,7 @@ impl Mirror {
     /// from. If this is false, the copy may be out of date.
     ///
     /// # Errors
-    /// Fails if the node is older than 0.3.0.
+    /// Fails if the node refuses the request, or its answer is not that of a kvs node.
     pub async fn is_connected(&self) -> Result<bool> {
         let node = *self.node.lock();
         self.nodes.is_connected(node.into_iter()).await

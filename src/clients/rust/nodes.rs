@@ -5,18 +5,21 @@
 //! next node. It then probes the earlier nodes in the background, and returns to the first that has
 //! recovered.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use reqwest::{Method, RequestBuilder, Response};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::api::Health;
 use crate::api::code::Code;
+use crate::api::{Replication, Unready};
 use crate::error::{Error, Result};
 use crate::lanes::Lanes;
 use crate::options::{Options, Token};
@@ -44,6 +47,9 @@ pub(crate) struct Nodes {
     answered: AtomicUsize,
     /// Whether a node has accepted the token for any request.
     was_admitted: AtomicBool,
+    /// Each node's error, from the last request or watch that has failed. Empty if that has ended
+    /// with a final answer.
+    pub(crate) last_errors: Mutex<BTreeMap<usize, Error>>,
     pub(crate) token: Token,
     pub(crate) seen: SeenWrites,
     pub(crate) lanes: Lanes,
@@ -73,6 +79,7 @@ impl Nodes {
             note,
             answered: AtomicUsize::new(usize::MAX),
             was_admitted: AtomicBool::new(false),
+            last_errors: Mutex::default(),
             token: Token::new(options)?,
             seen: SeenWrites::default(),
             lanes: Lanes::default(),
@@ -138,7 +145,12 @@ impl Nodes {
         request: RequestBuilder,
         timeout: Duration,
     ) -> Result<Response> {
-        let response = self.endpoint(node).send(request, timeout).await;
+        let endpoint = self.endpoint(node);
+        if endpoint.has_unchecked_path() {
+            let probe = self.request_to(node, Method::GET, "/health/live").await;
+            endpoint.check_path(probe, timeout).await?;
+        }
+        let response = endpoint.send(request, timeout).await;
         let status = match &response {
             Ok(response) => response.status().as_u16(),
             Err(Error::Rejected(rejection)) => rejection.status,
@@ -241,8 +253,7 @@ impl Nodes {
     pub(crate) async fn is_connected(&self, nodes: impl Iterator<Item = usize>) -> Result<bool> {
         for node in nodes {
             match self.health(node, self.timeout).await {
-                Ok(Health { replication: Some(it), .. }) => return Ok(it.connected),
-                Ok(_) => return Err(self.endpoint(node).bad_response("upgrade it to kvs 0.3.0")),
+                Ok(health) => return Ok(health.replication.connected),
                 Err(error) if error.is_temporary() => {}
                 Err(error) => return Err(error),
             }
@@ -253,17 +264,28 @@ impl Nodes {
     /// Returns `None` if the probe fails.
     pub(crate) async fn probe(&self, node: usize) -> Option<State> {
         let health = self.health(node, self.timeout / 3).await.ok()?;
-        // Releases before 0.3.0 do not say. A site is meant to work offline.
-        let may_be_used = health.replication.is_none_or(|it| it.site || it.caught_up);
+        let Replication { site, connected, caught_up, strong } = health.replication;
+        let is_ready = health.unready.is_none();
+        // A site is meant to work offline.
         Some(State {
-            is_usable: health.unready.is_none() && health.mode.is_none() && may_be_used,
-            has_quorum: health.replication.is_none_or(|it| it.strong),
-            is_current: health.is_current(),
-            is_behind: health.is_behind(),
+            is_usable: is_ready && health.mode.is_none() && (site || caught_up),
+            has_quorum: strong,
+            is_current: is_ready && caught_up,
+            is_behind: !(is_ready && (site || connected)),
         })
     }
 
-    pub(crate) async fn health(&self, node: usize, timeout: Duration) -> Result<Health> {
+    /// Fails if the node is silent. A frozen node still accepts connections.
+    pub(crate) async fn check_alive(&self, node: usize, timeout: Duration) -> Result<()> {
+        match self.health(node, timeout).await {
+            Err(Error::Unreachable { url, reason, .. }) => {
+                Err(Error::Unreachable { url, reason, connected: false })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) async fn health(&self, node: usize, timeout: Duration) -> Result<Readable> {
         let (endpoint, mut body) = (self.endpoint(node), Vec::new());
         let request = self.request_to(node, Method::GET, "/health/readable").await;
         let response = endpoint.send(request, timeout).await?;
@@ -278,6 +300,14 @@ async fn keep_probing(nodes: Weak<Nodes>) {
         nodes.probe_once().await;
         sleep(PROBE_INTERVAL).await;
     }
+}
+
+/// The answer of `/health/readable`. Unlike those of the other checks, it always has `replication`.
+#[derive(Deserialize)]
+pub(crate) struct Readable {
+    unready: Option<Unready>,
+    mode: Option<IgnoredAny>,
+    replication: Replication,
 }
 
 #[expect(clippy::struct_excessive_bools, reason = "each answers another question")]

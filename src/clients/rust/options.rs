@@ -8,14 +8,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use reqwest::header::HeaderValue;
 use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 use tokio::task::spawn_blocking;
 
 use crate::error::{Error, Result};
 use crate::transport::DEFAULT_URL;
+use kvs_core::model::{pem, text};
 
 /// A node accepts no more for all the headers of a request.
 const TOKEN_FILE_BYTES_MAX: usize = 64 << 10;
+/// Many times the size of a system's trust store.
+const CA_FILE_BYTES_MAX: usize = 16 << 20;
 
 /// The settings of a [`Client`](crate::Client).
 #[derive(Clone)]
@@ -66,16 +68,17 @@ impl Options {
 
     pub(crate) fn roots(&self) -> Result<Option<Vec<CertificateDer<'static>>>> {
         let Some(ca) = &self.ca else { return Ok(None) };
-        let roots = CertificateDer::pem_file_iter(ca).and_then(Iterator::collect);
-        let roots: Vec<_> = roots.map_err(|why| unreadable("CA", why))?;
-        if roots.is_empty() {
-            return Err(Error::Invalid(format!("{} contains no certificate", ca.display())));
+        let text = read_text(ca, CA_FILE_BYTES_MAX).map_err(|why| unreadable("CA", why))?;
+        match pem::decode(&text, "CERTIFICATE") {
+            Ok(roots) if !roots.is_empty() => Ok(Some(roots.into_iter().map(Into::into).collect())),
+            _ => Err(Error::Invalid(format!(
+                "{} contains no certificate in PEM, or a damaged one",
+                ca.display()
+            ))),
         }
-        Ok(Some(roots))
     }
 }
 
-/// Leaves out the path, which may be a token in the wrong place.
 fn unreadable(kind: &str, why: impl std::fmt::Display) -> Error {
     Error::Invalid(format!("cannot read the {kind} file: {why}"))
 }
@@ -83,14 +86,22 @@ fn unreadable(kind: &str, why: impl std::fmt::Display) -> Error {
 /// Returns the text of a token file.
 ///
 /// # Errors
-/// Fails if the file cannot be read, is not UTF-8, or is larger than 64 KiB.
+/// Fails if the file cannot be read, is not text in UTF-8 or UTF-16, or is larger than 64 KiB.
 pub fn read_token_file(file: &Path) -> io::Result<String> {
+    read_text(file, TOKEN_FILE_BYTES_MAX)
+}
+
+/// An error only names a file that exists, because any other path may be a secret.
+fn read_text(file: &Path, bytes_max: usize) -> io::Result<String> {
+    let named = |why: String| io::Error::other(format!("{}: {why}", file.display()));
     let mut bytes = Vec::new();
-    File::open(file)?.take(TOKEN_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    if bytes.len() > TOKEN_FILE_BYTES_MAX {
-        return Err(io::Error::other("it is larger than 64 KiB"));
+    File::open(file)
+        .and_then(|opened| opened.take(bytes_max as u64 + 1).read_to_end(&mut bytes))
+        .map_err(|why| if file.exists() { named(why.to_string()) } else { why })?;
+    if bytes.len() > bytes_max {
+        return Err(named(format!("it is larger than {} KiB", bytes_max >> 10)));
     }
-    String::from_utf8(bytes).map_err(io::Error::other)
+    text::decode(&bytes).map(String::from).map_err(|why| named(why.to_string()))
 }
 
 /// The latest token, which is empty if there is none.

@@ -33,6 +33,8 @@ pub struct Request {
     pub(crate) is_strong: bool,
     /// Whether only the node in use may get the request.
     pub(crate) is_pinned: bool,
+    /// The node to try first, instead of the node in use.
+    pub(crate) first_node: Option<usize>,
     pub(crate) headers: Vec<(HeaderName, String)>,
     pub(crate) body: Option<Bytes>,
     /// The caller's idempotency key.
@@ -54,6 +56,7 @@ impl Request {
             kind,
             is_strong,
             is_pinned: false,
+            first_node: None,
             headers: Vec::new(),
             body: None,
             uuid: None,
@@ -151,6 +154,10 @@ impl Request {
 
     pub(crate) fn after(self, seen: Tokens) -> Self {
         Self { seen, ..self }
+    }
+
+    pub(crate) fn starting_at(self, node: usize) -> Self {
+        Self { first_node: Some(node), ..self }
     }
 
     pub(crate) fn upload_time(&self) -> Duration {

@@ -21,7 +21,7 @@ use crate::transport::{Endpoint, KVS_SEEN, header};
 
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
 /// How long an interactive client gives a node to show that it is alive.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The part of a response that must arrive for an attempt to succeed.
 pub(crate) trait Body: Sized {
@@ -167,7 +167,7 @@ impl Nodes {
             }
             // Neither of these may grow stale in the queue.
             if failures == 0 && !is_redated {
-                node = self.current(is_strong);
+                node = request.first_node.unwrap_or_else(|| self.current(is_strong));
                 // The date in this kind of uuid lets the voters refuse a retry they have forgotten.
                 uuid = has_own_uuid.then(Uuid::now_v7).or(uuid);
             }
@@ -246,6 +246,7 @@ impl Nodes {
         if is_interactive && let Some(answer) = self.most_hopeful_error(&errors) {
             error = answer.clone();
         }
+        self.last_errors.lock().clone_from(&errors);
         Err(Box::new(Failed { error, doubt, errors, uuid, node }))
     }
 
@@ -280,13 +281,10 @@ impl Nodes {
         needs_check: bool,
     ) -> Result<B> {
         let (endpoint, timeout) = (self.endpoint(node), request.timeout.unwrap_or(self.timeout));
-        // A frozen node still accepts connections, and would otherwise look like a slow upload.
+        // A frozen node would otherwise look like a slow upload.
         let check_timeout = if needs_check { timeout.min(CHECK_TIMEOUT) } else { timeout };
-        if (needs_check || request.upload_time() > timeout)
-            && let Err(Error::Unreachable { url, reason, .. }) =
-                self.health(node, check_timeout).await
-        {
-            return Err(Error::Unreachable { url, reason, connected: false });
+        if needs_check || request.upload_time() > timeout {
+            self.check_alive(node, check_timeout).await?;
         }
         let mut built = self.request_to(node, request.method.clone(), &request.path).await;
         if let Some(uuid) = uuid {

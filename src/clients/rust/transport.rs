@@ -7,6 +7,7 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +20,7 @@ use rustls_platform_verifier::BuilderVerifierExt as _;
 use tokio::time::timeout;
 use uuid::Uuid;
 
+use crate::api::Health;
 use crate::api::code::Code;
 use crate::error::{Error, Rejection, Result};
 use kvs_core::model::{Key, Prefix};
@@ -37,6 +39,8 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// Every response from a node carries the node's ID in this header.
 const KVS_NODE: HeaderName = HeaderName::from_static("kvs-node");
+/// A node also serves Consul's API, whose reads carry this header.
+const CONSUL_INDEX: HeaderName = HeaderName::from_static("x-consul-index");
 /// The header with which a node names a write.
 pub const KVS_SEEN: HeaderName = HeaderName::from_static("kvs-seen");
 
@@ -65,10 +69,11 @@ pub fn query_value(text: &str) -> String {
 /// Returns the path in a URL such as `unix:/run/kvs/kvs.sock`.
 #[must_use]
 pub fn socket_of(url: &str) -> Option<&str> {
-    url.strip_prefix("unix:").filter(|path| !path.is_empty())
+    let (scheme, path) = url.split_once(':')?;
+    Some(path).filter(|path| scheme.eq_ignore_ascii_case("unix") && !path.is_empty())
 }
 
-/// Checks a node's URL and removes a trailing `/`.
+/// Checks a node's URL, and returns its normal form without a trailing `/`.
 ///
 /// # Errors
 /// [`Error::Invalid`], which does not quote the text, because any part of it may be a secret.
@@ -76,8 +81,8 @@ pub fn check_url(text: &str) -> Result<String> {
     let fail = |problem: &str| {
         Err(Error::Invalid(format!("a node's address {problem}; use a URL like {DEFAULT_URL}")))
     };
-    if socket_of(text).is_some() {
-        return Ok(text.to_owned());
+    if let Some(path) = socket_of(text) {
+        return Ok(format!("unix:{path}"));
     }
     let Ok(url) = Url::parse(text) else { return fail("is not a URL") };
     if !matches!(url.scheme(), "http" | "https") || !url.has_host() {
@@ -90,7 +95,7 @@ pub fn check_url(text: &str) -> Result<String> {
     if url.path().contains('@') {
         return fail("must not have `@` in its path, or `/` in its password");
     }
-    Ok(text.trim_end_matches('/').to_owned())
+    Ok(url.as_str().trim_end_matches('/').to_owned())
 }
 
 /// Removes the user name and the password from a URL that has been checked.
@@ -110,6 +115,8 @@ pub struct Endpoint {
     /// What each request's URL begins with. It may have a password for a proxy.
     base: String,
     url: String,
+    /// Whether the URL has a path that has yet to pass [`Self::check_path`].
+    has_unchecked_path: Arc<AtomicBool>,
 }
 
 impl fmt::Debug for Endpoint {
@@ -151,7 +158,8 @@ impl Endpoint {
             .build()
             .map_err(|why| Error::Invalid(format!("cannot start the HTTP client: {why}")))?;
         let base = if socket_of(&url).is_some() { "http://localhost" } else { &url };
-        Ok(Self { http, base: base.to_owned(), url: without_credentials(&url) })
+        let has_unchecked_path = Arc::new(AtomicBool::new(base.split('/').nth(3).is_some()));
+        Ok(Self { http, base: base.to_owned(), url: without_credentials(&url), has_unchecked_path })
     }
 
     /// The node's URL, without credentials or a trailing `/`.
@@ -184,10 +192,51 @@ impl Endpoint {
             let response = describe(&response);
             return Err(Error::NotANode { url: url(), status: status.as_u16(), response });
         }
+        if response.headers().contains_key(CONSUL_INDEX) {
+            return Err(self.bad_response("it comes from Consul's API, which is under /v1"));
+        }
         if status.is_success() {
             Ok(response)
         } else {
             Err(self.read_rejection(response, wait_max).await)
+        }
+    }
+
+    pub(crate) fn has_unchecked_path(&self) -> bool {
+        self.has_unchecked_path.load(Relaxed)
+    }
+
+    /// Checks that the URL's path leads to the root of the API, with a `probe` of `/health/live`.
+    /// A proxy may serve the API under any path. But under a node's own `/v1` or `/kv`, a request
+    /// would succeed with another meaning.
+    pub(crate) async fn check_path(&self, probe: RequestBuilder, wait_max: Duration) -> Result<()> {
+        let is_health = async {
+            let (response, mut body) = (self.send(probe, wait_max).await?, Vec::new());
+            // The stream of a watch would never end.
+            if header(&response, CONTENT_TYPE).is_some_and(|it| it.contains("json")) {
+                self.read(response, wait_max, &mut body).await?;
+            }
+            Ok::<_, Error>(self.parse::<Health>(&body).is_ok())
+        };
+        let url = self.url.clone();
+        match is_health.await {
+            // The caller's request has not been sent.
+            Err(Error::Unreachable { reason, .. }) => {
+                Err(Error::Unreachable { url, reason, connected: false })
+            }
+            Err(error) if error.is_temporary() && error.is_in_doubt() => {
+                Err(Error::Unreachable { url, reason: error.to_string(), connected: false })
+            }
+            Err(error) if error.is_temporary() => Err(error),
+            // A proxy need not pass on every route.
+            Ok(true) | Err(Error::NotANode { .. }) => {
+                self.has_unchecked_path.store(false, Relaxed);
+                Ok(())
+            }
+            Err(error @ Error::Invalid(_)) => Err(error),
+            _ => Err(Error::Invalid(format!(
+                "{url} is not the root of kvs's API; remove the path from the URL"
+            ))),
         }
     }
 

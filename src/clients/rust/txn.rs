@@ -36,7 +36,8 @@ pub struct Txn {
 #[must_use]
 pub struct Operation {
     name: &'static str,
-    key: String,
+    /// `None` for an append, whose key the node chooses.
+    key: Option<String>,
     fields: Fields,
 }
 
@@ -60,6 +61,8 @@ pub enum OperationResult {
     Put(Version),
     /// The new version and, unless it exceeds 64 KiB, the new value.
     Patch(Current),
+    /// The id of the new entry.
+    Append(Key),
     /// Whether the key existed.
     Delete(bool),
     /// `None` if the key does not exist.
@@ -100,8 +103,13 @@ impl Txn {
         let TxnOutcome { succeeded, failed, results } =
             reply.body.map_err(|stored| Error::OutcomeUnknown(Box::new(stored)))?;
         let ran = if succeeded { &self.success } else { &self.failure };
-        for write in ran.iter().filter(|it| it.is_write()) {
-            nodes.seen.remember(&parse_key(&write.key)?, reply.seen.as_deref(), reply.node);
+        for key in ran.iter().filter(|it| it.is_write()).filter_map(|it| it.key.as_ref()) {
+            nodes.seen.remember(&parse_key(key)?, reply.seen.as_deref(), reply.node);
+        }
+        for result in &results {
+            if let TxnResult::Append { key, .. } = result {
+                nodes.seen.remember(key, reply.seen.as_deref(), reply.node);
+            }
         }
         // As with a swap, an earlier attempt may be why the comparisons have failed.
         if reply.was_in_doubt && !is_strong && !succeeded {
@@ -113,7 +121,7 @@ impl Txn {
 
     fn keys(&self) -> Result<Vec<Key>> {
         let compared = self.compare.iter().map(|(key, _)| key);
-        let others = self.success.iter().chain(&self.failure).map(|it| &it.key);
+        let others = self.success.iter().chain(&self.failure).filter_map(|it| it.key.as_ref());
         compared.chain(others).map(|key| parse_key(key)).collect()
     }
 
@@ -134,7 +142,7 @@ impl Txn {
 impl Operation {
     fn new(name: &'static str, key: &str, mut fields: Fields) -> Self {
         fields.insert("key", key.into());
-        Self { name, key: key.to_owned(), fields }
+        Self { name, key: Some(key.to_owned()), fields }
     }
 
     /// Reads a key.
@@ -159,6 +167,13 @@ impl Operation {
         Self::new("patch", key, [(form, patch)].into())
     }
 
+    /// Appends an entry to the log under `prefix`. A transaction can append to one log many times.
+    pub fn append(prefix: &str, value: impl Into<Value>) -> Self {
+        let mut fields = value.into().fields(None);
+        fields.insert("prefix", prefix.into());
+        Self { name: "append", key: None, fields }
+    }
+
     /// Deletes a key if it exists.
     pub fn delete(key: &str) -> Self {
         Self::new("delete", key, Fields::new())
@@ -176,6 +191,7 @@ fn result_of(result: TxnResult<'_>) -> OperationResult {
             let value = data.and_then(|json| Value::json(&json).ok());
             OperationResult::Patch(Current { value, version: Version { uuid, timestamp } })
         }
+        TxnResult::Append { key, .. } => OperationResult::Append(key),
         TxnResult::Delete { deleted, .. } => OperationResult::Delete(deleted),
         TxnResult::Get(found) => OperationResult::Get(found.map(|it| Current::of(*it))),
     }

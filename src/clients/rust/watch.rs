@@ -1,5 +1,6 @@
 //! Follows a node's `/watch`, reconnects, and moves to another node if that is better.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::api::{Envelope, WATCH_SILENCE_MAX};
 use crate::error::{Error, Result};
 use crate::nodes::{Nodes, PROBE_INTERVAL};
-use crate::retry::PAUSE;
+use crate::retry::{CHECK_TIMEOUT, PAUSE};
 use crate::transport::{Event, EventParser, MarkerFilter, prefix_path};
 use crate::value::{Value, Version};
 use kvs_core::model::Prefix;
@@ -157,19 +158,15 @@ struct Stream<T> {
 impl<T> Stream<T> {
     async fn run(&mut self) -> Error {
         let (nodes, began) = (self.nodes.clone(), Instant::now());
-        let mut node = nodes.best_for_watch(nodes.local()).await;
-        let mut failures = 0;
+        let (mut node, mut failures, mut errors) = (nodes.local(), 0, BTreeMap::new());
         loop {
-            let error = tokio::select! {
-                biased;
-                better = better_node(&nodes, node) => {
-                    (node, *self.node.lock()) = (better, None);
-                    continue;
-                }
-                Err(error) = self.read(node) => error,
-            };
+            // As for any other request, the last node to get its turn may be slow.
+            let needs_check =
+                nodes.is_interactive() && !self.has_started && failures + 1 < nodes.count();
+            let Err(error) = self.follow(&mut node, needs_check).await;
             let has_worked = self.node.lock().take().is_some();
             failures += 1;
+            errors.insert(node, error.clone());
             let (is_new, may_wait) = if nodes.is_interactive() {
                 (failures < nodes.count(), true)
             } else {
@@ -177,6 +174,8 @@ impl<T> Stream<T> {
             };
             let is_waiting = may_wait && nodes.is_transient(&error);
             if !(is_waiting || is_new && error.is_temporary()) {
+                errors.retain(|_, _| error.is_temporary());
+                *nodes.last_errors.lock() = errors;
                 return error;
             }
             if let Some(note) = nodes.note.filter(|_| is_waiting && !self.is_interrupted) {
@@ -187,11 +186,31 @@ impl<T> Stream<T> {
                 tracing::warn!("a kvs watch is interrupted: {error}");
                 sleep(20 * PAUSE).await;
             }
-            sleep(5 * PAUSE).await;
+            if !needs_check {
+                sleep(5 * PAUSE).await;
+            }
             // Only the same node can resume the stream. The client's calls stay where they are.
             let can_resume = has_worked && nodes.probe(node).await.is_some();
-            node =
-                nodes.best_for_watch(if can_resume { node } else { nodes.next_after(node) }).await;
+            if !can_resume {
+                node = nodes.next_after(node);
+            }
+        }
+    }
+
+    /// Reads from `node`, which changes whenever another is better.
+    async fn follow(&mut self, node: &mut usize, needs_check: bool) -> Result<Infallible> {
+        let nodes = self.nodes.clone();
+        if needs_check {
+            nodes.check_alive(*node, CHECK_TIMEOUT).await?;
+        }
+        *node = nodes.best_for_watch(*node).await;
+        loop {
+            *node = tokio::select! {
+                biased;
+                better = better_node(&nodes, *node) => better,
+                failed = self.read(*node) => return failed,
+            };
+            *self.node.lock() = None;
         }
     }
 

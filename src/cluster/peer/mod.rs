@@ -36,7 +36,7 @@ pub use rejection::printable;
 pub use site::{SiteDialer, SiteListener, Tunnel, site_key, websocket_accept};
 pub use tls::check_files;
 
-/// How many [`StreamKind::CatchUp`] streams a connection has room for, since protocol 12.
+/// How many [`StreamKind::CatchUp`] streams a connection has room for.
 pub(crate) const CATCH_UPS_MAX: usize = 64;
 
 /// The purpose of a stream, encoded in its first byte.
@@ -52,10 +52,12 @@ pub enum StreamKind {
     Quorum = 4,
     /// Requests for strong keys from the side that opened the stream, and its answers to the other's.
     Forward = 5,
-    /// The state of one register, for the voter that opened the stream. Needs protocol 11.
+    /// The state of one register, for the voter that opened the stream.
     CatchUp = 6,
-    /// Large values from the side that opened the stream. Needs protocol 13.
+    /// Large values from the side that opened the stream.
     Offer = 7,
+    /// How far the sites have delivered their writes, for the side that opened the stream.
+    Deliveries = 8,
 }
 
 impl StreamKind {
@@ -69,6 +71,7 @@ impl StreamKind {
             Self::Forward => "forward",
             Self::CatchUp => "catch_up",
             Self::Offer => "offer",
+            Self::Deliveries => "deliveries",
         }
     }
 
@@ -91,6 +94,7 @@ impl StreamKind {
             Self::Forward,
             Self::CatchUp,
             Self::Offer,
+            Self::Deliveries,
         ]
         .into_iter()
         .find(|kind| kind.code() == code)

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quinn::{Connection, ConnectionError, ReadError, VarInt, WriteError};
+use quinn::{Connection, ConnectionError, VarInt};
 use tokio::time::Instant;
 
 use super::PeerError;
-use super::framing::FrameError;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
 
@@ -93,39 +92,6 @@ pub(super) enum ConnectError {
 impl From<Rejection> for ConnectError {
     fn from(rejection: Rejection) -> Self {
         Self::Rejected(rejection)
-    }
-}
-
-impl From<FrameError> for ConnectError {
-    fn from(error: FrameError) -> Self {
-        match error.violation() {
-            Some(reason) => {
-                Rejection::new(reason, format!("cannot read the hello: {error}")).into()
-            }
-            None => Self::Lost(error.to_string()),
-        }
-    }
-}
-
-impl From<FrameError> for PeerError {
-    fn from(error: FrameError) -> Self {
-        match &error {
-            FrameError::Lost(cause) => connection_error(cause)
-                .and_then(hub_rejection)
-                .unwrap_or_else(|| Self::Unreachable(error.to_string())),
-            _ if error.violation().is_some() => Self::Malformed(error.to_string()),
-            _ => Self::Unreachable(error.to_string()),
-        }
-    }
-}
-
-fn connection_error(error: &std::io::Error) -> Option<&ConnectionError> {
-    let inner = error.get_ref()?;
-    match (inner.downcast_ref(), inner.downcast_ref()) {
-        (Some(ReadError::ConnectionLost(e)), _) | (_, Some(WriteError::ConnectionLost(e))) => {
-            Some(e)
-        }
-        _ => None,
     }
 }
 

@@ -28,8 +28,7 @@ use kvs_core::proto::quorum::{
 use kvs_core::proto::wire;
 use kvs_store::{QuorumView, StorageFault};
 
-/// How many registers a voter may always fetch from one peer at a time. A connection to 0.3.0 has no
-/// streams for more.
+/// How many registers a voter may always fetch from one peer at a time.
 const CATCH_UPS_MIN: usize = 4;
 /// Each state that has arrived within this time allows two more. While the states are of similar
 /// size, the link thus has about a second of work waiting, however fast it is.
@@ -76,10 +75,10 @@ impl WantedRegisters {
 
     /// Returns the register to fetch next, if the link has room for it. A request that is held up
     /// keeps asking for its register, so the latest one goes first.
-    fn claim_next(&self, now: Instant, most: usize) -> Option<Register> {
+    fn claim_next(&self, now: Instant) -> Option<Register> {
         let arrived = self.arrivals.lock().partition_point(|at| now - *at < ARRIVALS_COUNT_FOR);
         let mut running = self.running.lock();
-        if running.len() >= most.min(CATCH_UPS_MIN + 2 * arrived) {
+        if running.len() >= CATCH_UPS_MAX.min(CATCH_UPS_MIN + 2 * arrived) {
             return None;
         }
         self.registers.lock().iter().map(|(register, _)| *register).rfind(|it| running.insert(*it))
@@ -192,7 +191,6 @@ impl QuorumShared {
 
     /// Fetches the registers that are wanted from a peer.
     pub(super) async fn run_catch_ups(&self, link: &dyn Link, peer: &Peer) -> Infallible {
-        let most = if link.protocol() >= 12 { CATCH_UPS_MAX } else { CATCH_UPS_MIN };
         let work = async |register| {
             let view = self.store.votes().view();
             if let Err(error) = Box::pin(self.catch_up(link, peer, &view, register)).await {
@@ -205,7 +203,7 @@ impl QuorumShared {
         };
         let mut running = FuturesUnordered::new();
         loop {
-            while let Some(register) = peer.wanted.claim_next(self.clock.instant(), most) {
+            while let Some(register) = peer.wanted.claim_next(self.clock.instant()) {
                 running.push(work(register));
             }
             tokio::select! {

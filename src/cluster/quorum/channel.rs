@@ -65,8 +65,6 @@ impl ChannelError {
 pub(super) struct Channel {
     pub(super) id: NodeId,
     pub(super) name: String,
-    /// Whether the peer lacks protocol 11, which came with 0.3.0.
-    pub(super) is_legacy: bool,
     /// The peer's view, once the peer has sent it and this node has stored its configuration.
     pub(super) view: watch::Sender<Option<QuorumView>>,
     requests: mpsc::UnboundedSender<PendingRequest>,
@@ -107,7 +105,6 @@ impl Channel {
         let channel = Self {
             id: link.peer().id,
             name: link.peer().name.clone(),
-            is_legacy: link.protocol() < 11,
             view: watch::Sender::new(None),
             requests,
             budget: Arc::new(Semaphore::new(BACKLOG_BYTES_MAX)),
@@ -121,12 +118,7 @@ impl Channel {
     }
 
     /// Asks once. Without a reply, this waits for as long as the connection lasts.
-    pub(super) async fn ask(&self, mut request: VoterRequest) -> VoterReply {
-        if self.is_legacy
-            && let RequestKind::BoundedPrepare { register, ballot, known } = request.kind
-        {
-            request.kind = RequestKind::Prepare { register, ballot, known };
-        }
+    pub(super) async fn ask(&self, request: VoterRequest) -> VoterReply {
         let Some(permit) = self.reserve(size_of::<PendingRequest>() + request.size()) else {
             return VoterReply::Unable;
         };
@@ -312,16 +304,8 @@ impl QuorumShared {
         while bytes < FRAME_BYTES
             && let Some((register, config)) = backlog.behind.pop_first()
         {
-            let votes = self.store.votes();
-            let state = if peer.channel.is_legacy {
-                votes.accepted(register).await?
-            } else {
-                votes.accepted_if_small(register).await?
-            };
-            let Some(state) = state else {
-                if let Some(ballot) =
-                    self.accepted_ballot(register).filter(|_| !peer.channel.is_legacy)
-                {
+            let Some(state) = self.store.votes().accepted_if_small(register).await? else {
+                if let Some(ballot) = self.accepted_ballot(register) {
                     peer.enqueue(&RpcMessage::CatchUp(register, ballot));
                 }
                 continue;

@@ -33,6 +33,15 @@ impl Quorum {
         Err(self.0.explain_no_quorum("is reachable and fit"))
     }
 
+    /// How long ago this node last had a route to a majority, or [`Duration::MAX`] if that was before
+    /// it started. Returns `None` if it has a route now, or if there are no voters.
+    pub fn time_without_route(&self) -> Option<Duration> {
+        let view = self.0.store.votes().view();
+        let is_lost = !view.config.voters.is_empty() && !self.0.survey(&view).has_route();
+        let had_route_at = *self.0.had_route_at.lock();
+        is_lost.then(|| had_route_at.map_or(Duration::MAX, |at| self.0.clock.instant() - at))
+    }
+
     /// Waits for as long as this node would refuse strong requests at once.
     pub async fn await_route(&self) {
         let is_cut_off = || self.0.is_cut_off(&self.0.store.votes().view());
@@ -59,7 +68,6 @@ impl QuorumShared {
                 id: voter.id,
                 seat,
                 is_silent: peer.is_silent.load(Relaxed),
-                is_legacy: peer.channel.is_legacy,
                 is_unfit: peer.channel.is_unfit(),
                 health,
                 round_trip: peer.channel.round_trip(),
@@ -116,6 +124,9 @@ impl QuorumShared {
                 logged = route.as_ref().map(kind);
                 self.log_route(route.as_ref());
             }
+            if route.is_some() {
+                *self.had_route_at.lock() = Some(self.clock.instant());
+            }
             let mut since = self.without_route_since.lock();
             *since = (is_founded && route.is_none()).then(|| since.unwrap_or(self.clock.instant()));
         }
@@ -135,9 +146,6 @@ impl QuorumShared {
 
     /// Tells a peer of each change in this voter's health.
     pub(super) async fn run_health_sender(&self, peer: &Peer) -> Infallible {
-        if peer.channel.is_legacy {
-            return std::future::pending().await;
-        }
         let mut told = VoterHealth::ASSUMED;
         loop {
             let survey = self.survey(&self.store.votes().view());

@@ -135,7 +135,7 @@ impl QuorumShared {
     /// Returns the registers in which a majority shows more writes than this node's replica has seen,
     /// or `None` if no majority can be asked directly.
     async fn find_stale_registers(&self, view: &QuorumView) -> Option<BTreeSet<Register>> {
-        let peers = self.voter_peers(&view.config).filter(|peer| !peer.channel.is_legacy);
+        let peers = self.voter_peers(&view.config);
         let voters = view.votes(self.id).then_some(None).into_iter().chain(peers.map(Some));
         let mut replies: FuturesUnordered<_> =
             voters.map(|it| self.ask_stale_registers(view, it)).collect();

@@ -22,8 +22,7 @@ pub(super) enum Rpc {
     Reach(Vec<Voter>),
     /// To fetch the registers ahead of a change of voters.
     Fetch,
-    /// Like [`Self::Request`], but the voter keeps the reply. This and the following variants need
-    /// protocol 11.
+    /// Like [`Self::Request`], but the voter keeps the reply.
     Write {
         id: WriteId,
         register: Register,
@@ -66,10 +65,9 @@ pub(super) enum RpcMessage {
         rpc: Rpc,
     },
     Reply(u64, RpcReply),
-    /// Needs protocol 11.
     Health(VoterHealth),
     /// The receiver lacks the state with this ballot, which is so large that it has to
-    /// [fetch](super::catch_up) it. Needs protocol 11.
+    /// [fetch](super::catch_up) it.
     CatchUp(Register, Ballot),
     /// Two processes have run as this voter. Needs protocol 14.
     CopiedVoter {
@@ -116,7 +114,7 @@ pub(super) struct VoterHealth {
 }
 
 impl VoterHealth {
-    /// This holds until a voter says otherwise, which one of 0.2.0 never does.
+    /// This holds until a voter says otherwise.
     pub(super) const ASSUMED: Self = Self {
         can_vote: true,
         reaches_majority: true,

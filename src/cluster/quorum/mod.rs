@@ -130,6 +130,8 @@ struct QuorumShared {
     outcomes: Outcomes,
     unseen: Mutex<Unseen>,
     without_route_since: Mutex<Option<Instant>>,
+    /// `None` until this process has had a route to a majority.
+    had_route_at: Mutex<Option<Instant>>,
     is_stopping: AtomicBool,
 }
 
@@ -231,6 +233,7 @@ impl Quorum {
             outcomes: Outcomes::default(),
             unseen: Mutex::default(),
             without_route_since: Mutex::default(),
+            had_route_at: Mutex::default(),
             is_stopping: false.into(),
         });
         (Self(shared.clone()), QuorumRunner { shared, queued })

@@ -97,8 +97,7 @@ impl Quorum {
             };
             tokio::select! {
                 biased;
-                _ = shared.send_rpc(peer, view.config_id, Rpc::Drain, deadline),
-                    if !peer.channel.is_legacy => {}
+                _ = shared.send_rpc(peer, view.config_id, Rpc::Drain, deadline) => {}
                 () = gives_up => {}
             }
         });
@@ -203,9 +202,7 @@ impl QuorumShared {
         deadline: Instant,
     ) -> Option<RpcReply> {
         let (register, request) = match rpc.clone() {
-            Rpc::Request(register, it) if it.task.has_effect() && !voter.channel.is_legacy => {
-                (register, it)
-            }
+            Rpc::Request(register, it) if it.task.has_effect() => (register, it),
             rpc => return self.send_rpc(voter, config, rpc, deadline).await,
         };
         // A write that can be repeated elsewhere needs time left for that.

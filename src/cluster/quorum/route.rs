@@ -105,8 +105,6 @@ pub(super) struct PeerSurvey {
     pub(super) seat: Seat,
     /// Whether a heartbeat has gone unanswered.
     pub(super) is_silent: bool,
-    /// Whether it runs 0.2.0, and so never reports its `health`.
-    pub(super) is_legacy: bool,
     /// Whether it has asked to be sent no requests, for example because it is stopping.
     pub(super) is_unfit: bool,
     pub(super) health: VoterHealth,
@@ -212,9 +210,7 @@ impl Survey {
     /// every proposer, so only better links can make a detour faster.
     fn has_better_connected_peer(&self) -> bool {
         let is_better = |it: &PeerSurvey| {
-            !it.is_legacy
-                && !it.is_unfit
-                && it.health.bad_links.is_some_and(|theirs| theirs < self.bad_links())
+            !it.is_unfit && it.health.bad_links.is_some_and(|theirs| theirs < self.bad_links())
         };
         !self.is_majority(self.fast_peers()) && self.fast_peers().any(is_better)
     }
@@ -299,7 +295,6 @@ mod tests {
                 id: NodeId::from_u128(seat.into()),
                 seat,
                 is_silent: false,
-                is_legacy: false,
                 is_unfit: false,
                 health: VoterHealth::ASSUMED,
                 round_trip: ms(seat.into()),
@@ -390,14 +385,6 @@ mod tests {
                     it.slow_link_to_c();
                 },
                 Through(b, SlowMajority),
-            ),
-            (
-                "b runs 0.2.0, and so may have no fast majority either",
-                |it| {
-                    (it.a.voters, it.a.needed, it.b.is_legacy) = (5, 3, true);
-                    it.slow_link_to_c();
-                },
-                Here,
             ),
             (
                 "c's disk is slow for b too",

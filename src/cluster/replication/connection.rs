@@ -8,7 +8,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
-use super::offers::OfferQueue;
+use super::offer_queue::OfferQueue;
 use super::pacer::{InitialState, Pacer};
 use super::timing::LAN_ROUND_TRIP;
 use crate::lanes::{Lane, PerLane};

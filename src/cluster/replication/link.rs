@@ -11,7 +11,7 @@ use super::connection::PeerConnection;
 use super::pacer::Liveness;
 use super::shared::Shared;
 use super::stream::{StreamError, send};
-use super::{log_panic, offers, push, schedule, session, system};
+use super::{log_panic, offers, push, push_receiver, schedule, session, system};
 use crate::lanes::Lane;
 use crate::peer::{Closed, PeerError, Stream, StreamKind};
 use crate::quorum::QuorumLink;
@@ -122,7 +122,8 @@ async fn serve_stream(
     let from = connection.peer();
     let result = match kind {
         StreamKind::Push => {
-            unless_foreign(&quorum, push::merge_pushes(&shared, &connection, &mut stream)).await
+            unless_foreign(&quorum, push_receiver::merge_pushes(&shared, &connection, &mut stream))
+                .await
         }
         StreamKind::Offer => {
             unless_foreign(&quorum, offers::merge_offer(&shared, &connection, &mut stream)).await
@@ -130,6 +131,7 @@ async fn serve_stream(
         StreamKind::Session => {
             unless_foreign(&quorum, session::respond(&shared, &connection, &mut stream)).await
         }
+        StreamKind::Deliveries => return shared.hubs.hand_over(stream),
         StreamKind::System => system::merge_updates(&shared, from, &mut stream).await,
         StreamKind::Quorum => quorum.serve_requests(&mut stream).await.map_err(StreamError::from),
         StreamKind::Forward => quorum.serve_forwards(&mut stream).await.map_err(StreamError::from),

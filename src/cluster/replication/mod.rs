@@ -14,14 +14,17 @@ mod connection;
 mod connections;
 mod dial;
 mod duplicates;
+mod in_transit;
 mod lag;
 mod leave;
 mod link;
+mod offer_queue;
 mod offers;
 mod outage;
 mod pacer;
 mod partial;
 mod push;
+mod push_receiver;
 mod schedule;
 mod session;
 mod shared;
@@ -48,6 +51,7 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use crate::hub_links::HubLinks;
 use crate::peer::{Closed, Dialer, Link};
 use crate::quorum::Quorum;
 use bootstrap::{Bootstrap, Candidate};
@@ -64,7 +68,7 @@ use kvs_runtime::config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::Store;
 pub use leave::{LeaveError, leave};
-pub(crate) use partial::TransferBuffers;
+use partial::TransferBuffers;
 use shared::{RUNS_HELD_MAX, Shared};
 use status::Statuses;
 use timing::{ANSWER_WAIT, LAN_ROUND_TRIP, PAUSE, SHORT_PAUSE, SLOW};
@@ -87,6 +91,8 @@ pub struct Replication {
     pub store: Store,
     /// Gets a stream on each connection.
     pub quorum: Quorum,
+    /// Gets the connections too.
+    pub hubs: HubLinks,
     /// Opens connections to members.
     pub dialer: Arc<dyn Dialer>,
     /// Connections that peers opened.
@@ -133,6 +139,7 @@ impl Replication {
             me: self.me.clone(),
             store: self.store.clone(),
             quorum: self.quorum.clone(),
+            hubs: self.hubs.clone(),
             settings: self.settings.clone(),
             heartbeat: self.probe_period * PERIODS_PER_HEARTBEAT,
             limits: self.limits,
@@ -150,6 +157,7 @@ impl Replication {
             connections_changed: Notify::new(),
             connected: self.connected.clone(),
             waiters: SyncWaiters::default(),
+            failures: Mutex::default(),
             buffers: TransferBuffers::default(),
             arriving: Arc::default(),
             leaving: Arc::default(),
@@ -242,6 +250,7 @@ async fn publish_connected(shared: Arc<Shared>) {
         let has_peer = !shared.connected.borrow().is_empty();
         shared.store.disk().allow_lossy_repair(has_peer || shared.settings.serve_alone);
         shared.connections_changed.notified().await;
+        shared.hubs.set_live(shared.connections().live().map(|it| &it.link));
         let connected: Connected =
             shared.connections().live().map(|it| (it.peer().id, it.peer().clone())).collect();
         if *shared.connected.borrow() != connected {

@@ -1,86 +1,55 @@
-//! Both ends of an offer, which is the push of large values.
+//! Both ends of an offer, which is the push of large values and transactions.
 //!
 //! The sender names some writes by their headers. The peer fetches the [values] that it lacks, merges
 //! them as it does any push, and then confirms the writes. Each [`Lane`] has one offer at a time, on
 //! a stream that yields to the pushes of small writes.
+//!
+//! The writes of transactions wait until everything in their offer has arrived.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::connection::PeerConnection;
-use super::push::{answer_push, leave_to_session, merge_pushed};
+use super::in_transit::SentValues;
+use super::offer_queue::{QueuedUnit, QueuedWrite};
+use super::push_receiver::{answer_push, check_pushed, merge_pushed};
 use super::shared::Shared;
 use super::stream::{StreamError, receive, send};
-use super::values::{self, BATCH_BYTES, Requester, SentValues, serve_fetch};
+use super::values::{self, Requester, serve_fetch};
 use crate::lanes::Lane;
 use crate::peer::{Stream, StreamKind};
+use crate::units::{Unit, may_stand_in};
 use kvs_core::model::{Dot, Header, Key, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::reconcile::{Replica, SessionError};
+use kvs_core::proto::unit::UnitSize;
 use kvs_core::proto::wire::bulk::Bulk;
 use kvs_core::proto::wire::{self, HeaderOnly, OfferMessage, PushAnswer};
-use kvs_store::feed::{Cause, FeedEntry};
+use kvs_store::feed::Cause;
 use kvs_store::{MergeResult, StorageError, Store};
 
-/// The limit on the writes that wait in one lane. Further writes are left to a session.
-const QUEUED_MAX: usize = 4096;
-
-/// A write that has yet to be offered.
-struct QueuedWrite {
-    key: Key,
-    dot: Dot,
-    size: u64,
-    replaced: Option<Dot>,
-    /// When it was queued. `None` if it is another member's write, which is only being relayed.
-    own_since: Option<Instant>,
-}
-
-/// The writes that wait in one lane, oldest first.
-#[derive(Default)]
-pub(super) struct OfferQueue {
-    writes: Mutex<VecDeque<QueuedWrite>>,
-    changed: Notify,
-}
-
-impl OfferQueue {
-    /// Takes the writes for one offer. It includes all writes of its keys, so that a key that keeps
-    /// changing does not fill the queue.
-    fn take_batch(&self) -> (BTreeSet<Key>, VecDeque<QueuedWrite>) {
-        let mut writes = self.writes.lock();
-        let (mut keys, mut bytes) = (BTreeSet::new(), 0);
-        for QueuedWrite { key, size, .. } in writes.iter() {
-            if bytes < BATCH_BYTES && keys.insert(key.clone()) {
-                bytes += wire::record_bytes(key.as_bytes().len(), *size);
-            }
-        }
-        let (taken, rest) = writes.drain(..).partition(|write| keys.contains(&write.key));
-        *writes = rest;
-        (keys, taken)
+/// Queues a unit for an offer, in the lane of its total size. Returns `false` if there is no room.
+pub(super) fn enqueue(shared: &Shared, connection: &PeerConnection, unit: &Unit) -> bool {
+    let is_own = unit.iter().all(|entry| entry.cause == Cause::Client);
+    let own_since = is_own.then(|| shared.clock.instant());
+    let (mut writes, mut size) = (Vec::new(), UnitSize::default());
+    for entry in unit {
+        size.add(&entry.key, entry.header.content.size());
+        let (key, header) = (entry.key.clone(), entry.header.clone());
+        writes.push(QueuedWrite { key, header, replaced: own_since.and(entry.replaced) });
     }
-}
-
-/// Queues a write for an offer. Returns `false` if its lane is full.
-pub(super) fn enqueue(shared: &Shared, connection: &PeerConnection, entry: &FeedEntry) -> bool {
-    let size = entry.header.content.size();
-    let queue = &connection.offers[Lane::of(size)];
-    let mut writes = queue.writes.lock();
-    if writes.len() >= QUEUED_MAX {
+    let lane = Lane::of(unit.iter().map(|entry| entry.header.content.size()).sum());
+    if size.is_too_large() && unit.len() > 1 {
         return false;
     }
-    let own_since = (entry.cause == Cause::Client).then(|| shared.clock.instant());
-    if let Some(at) = own_since {
-        shared.statuses.change_lag(connection.peer().id, |lag, _| lag.on_sent(at.into_std()));
-    }
-    let replaced = own_since.and(entry.replaced);
-    let (key, dot) = (entry.key.clone(), entry.header.dot);
-    writes.push_back(QueuedWrite { key, dot, size, replaced, own_since });
-    queue.changed.notify_one();
-    true
+    connection.offers[lane].push(QueuedUnit { writes, own_since }, || {
+        if let Some(at) = own_since {
+            shared.statuses.change_lag(connection.peer().id, |lag, _| lag.on_sent(at.into_std()));
+        }
+    })
 }
 
 /// Offers the writes of one lane until the task is aborted.
@@ -91,19 +60,20 @@ pub(super) async fn run_sender(
 ) -> Infallible {
     let queue = &connection.offers[lane];
     loop {
-        let (keys, writes) = queue.take_batch();
-        if writes.is_empty() {
+        let units = queue.take_batch();
+        if units.is_empty() {
             queue.changed.notified().await;
             continue;
         }
-        let answer = offer_writes(&shared, &connection, lane, keys, &writes).await;
+        let answer = offer_writes(&shared, &connection, lane, &units).await;
         let is_taken = matches!(answer, Ok(Some(PushAnswer::Durable)));
         if is_taken {
             // The peer has each of these writes, or the record that has replaced it on this node.
-            let dots = writes.iter().map(|write| Run(write.dot, write.dot)).collect();
+            let writes = units.iter().flat_map(|unit| &unit.writes);
+            let dots = writes.map(|write| Run(write.header.dot, write.header.dot)).collect();
             shared.store.sessions().note_seen(connection.peer().id, &dots);
         }
-        let own: Vec<_> = writes.iter().filter_map(|write| write.own_since).collect();
+        let own: Vec<_> = units.iter().filter_map(|unit| unit.own_since).collect();
         shared.statuses.change_lag(connection.peer().id, |lag, _| {
             for at in &own {
                 lag.on_ack(at.into_std(), is_taken);
@@ -114,34 +84,40 @@ pub(super) async fn run_sender(
         }
         // A peer that answers requests its own session, if it needs one.
         if !matches!(answer, Ok(Some(_))) && !own.is_empty() {
-            leave_to_session(&shared, &connection);
+            shared.leave_to_session(&connection);
         }
     }
 }
 
-/// Offers the current records of `keys`. Returns `None` if the offer had to leave out a key.
+/// Offers the current records of the units' keys. Returns `None` if the offer had to leave out a key.
 async fn offer_writes(
     shared: &Shared,
     connection: &PeerConnection,
     lane: Lane,
-    keys: BTreeSet<Key>,
-    writes: &VecDeque<QueuedWrite>,
+    units: &VecDeque<QueuedUnit>,
 ) -> Result<Option<PushAnswer>, StreamError> {
-    let count = keys.len();
-    let headers = shared.store.blocking(|store| read_headers(store, keys)).await;
+    let writes = || units.iter().flat_map(|unit| &unit.writes);
+    let latest: BTreeMap<_, _> = writes().map(|it| (it.key.clone(), it.header.clone())).collect();
+    let count = latest.len();
+    let headers = shared.store.blocking(|store| read_headers(store, latest)).await;
     let mut headers = headers.map_err(SessionError::Store)?;
     // A value that has grown since would hold up this lane.
     headers.retain(|(_, header)| Lane::of(header.content.size()) <= lane);
     let is_whole = headers.len() == count;
+    headers.retain(|(_, header)| is_whole || !header.is_in_txn());
     // Without its successor, a replaced write would look deleted.
-    let replaced = writes.iter().filter_map(|write| write.replaced.filter(|_| is_whole)).collect();
+    let replaced = writes().filter_map(|write| write.replaced.filter(|_| is_whole)).collect();
     Ok(Some(send_offer(shared, connection, headers, replaced).await?).filter(|_| is_whole))
 }
 
-fn read_headers(store: &Store, keys: BTreeSet<Key>) -> Result<Vec<(Key, Header)>, StorageError> {
+fn read_headers(
+    store: &Store,
+    written: BTreeMap<Key, Header>,
+) -> Result<Vec<(Key, Header)>, StorageError> {
     let mut headers = Vec::new();
-    for key in keys {
-        headers.extend(store.sessions().header_only(&key, 0)?.map(|header| (key, header)));
+    for (key, written) in written {
+        let current = store.sessions().header_only(&key, 0)?;
+        headers.extend(current.filter(|it| may_stand_in(it, &written)).map(|it| (key, it)));
     }
     Ok(headers)
 }
@@ -197,12 +173,15 @@ pub(super) async fn merge_offer(
     };
     let latest = headers.iter().map(|(_, it)| it.version.timestamp).max().unwrap_or_default();
     let sender_clock = (now, shared.clock.instant());
-    let mut offer = IncomingOffer { shared, stream, sender_clock, latest };
     let count = headers.len() as u64;
+    let awaited = headers.iter().cloned().collect();
+    let mut offer =
+        IncomingOffer { shared, stream, sender_clock, latest, awaited, deferred: Vec::new() };
     let merged = async {
-        values::fetch(shared, connection, &mut offer, headers.clone()).await?;
+        values::fetch(shared, connection, &mut offer, headers).await?;
+        let (now, headers) = (offer.sender_time(), offer.awaited.into_iter().collect());
         // This finds out whether the offered writes, or their successors, have really arrived.
-        merge_pushed(shared, offer.sender_time(), Vec::new(), headers, replaced).await
+        merge_pushed(shared, now, offer.deferred, headers, replaced).await
     };
     let answer = answer_push(shared, connection, count, merged.await)?;
     Ok(send(stream, &OfferMessage::Answer(answer)).await?)
@@ -215,6 +194,9 @@ struct IncomingOffer<'a> {
     sender_clock: (Timestamp, Instant),
     /// The greatest timestamp in the offer.
     latest: Timestamp,
+    /// What was offered, except the writes of transactions that have arrived and are `deferred`.
+    awaited: BTreeMap<Key, Header>,
+    deferred: Vec<(Key, Record)>,
 }
 
 impl IncomingOffer<'_> {
@@ -245,7 +227,17 @@ impl Requester for IncomingOffer<'_> {
         let timestamps = records.iter().map(|(_, it)| it.header.version.timestamp);
         let now = timestamps.filter(|at| *at > self.latest).fold(self.sender_time(), Ord::max);
         // Only a sync session can tell whether a sender without a record has deleted it or lost it.
-        let headers = headers.into_iter().filter_map(|(key, it)| Some((key, it?))).collect();
-        merge_pushed(self.shared, now, records, headers, Vec::new()).await
+        let headers: Vec<_> =
+            headers.into_iter().filter_map(|(key, it)| Some((key, it?))).collect();
+        check_pushed(self.shared, now, &records, &headers)?;
+        let mut applied = self.shared.store.sessions().apply_offered(records, headers).await?;
+        for (key, record) in std::mem::take(&mut applied.deferred) {
+            // The write of a later transaction has come without the rest of that.
+            if let Some(record) = record.filter(|it| self.awaited.get(&key) == Some(&it.header)) {
+                self.awaited.remove(&key);
+                self.deferred.push((key, record));
+            }
+        }
+        Ok(applied)
     }
 }

@@ -42,7 +42,7 @@ impl PartialValue {
     }
 }
 
-pub(crate) struct TransferBuffers {
+pub(super) struct TransferBuffers {
     kept: Mutex<Vec<PartialValue>>,
     budget: Arc<Semaphore>,
     outgoing: Mutex<Vec<Weak<OutgoingValue>>>,
@@ -50,9 +50,9 @@ pub(crate) struct TransferBuffers {
 }
 
 /// A value that is being sent.
-pub(crate) struct OutgoingValue {
+pub(super) struct OutgoingValue {
     hash: Hash,
-    pub(crate) bytes: Bytes,
+    pub(super) bytes: Bytes,
     _permit: Option<OwnedSemaphorePermit>,
 }
 
@@ -69,7 +69,7 @@ impl Default for TransferBuffers {
 
 impl TransferBuffers {
     /// Holds a value while it is sent. Returns `None` if other values have taken the memory.
-    pub(crate) fn hold_outgoing(&self, hash: Hash, bytes: Bytes) -> Option<Arc<OutgoingValue>> {
+    pub(super) fn hold_outgoing(&self, hash: Hash, bytes: Bytes) -> Option<Arc<OutgoingValue>> {
         let mut outgoing = self.outgoing.lock();
         outgoing.retain(|value| value.strong_count() > 0);
         if let Some(same) = outgoing.iter().filter_map(Weak::upgrade).find(|it| it.hash == hash) {

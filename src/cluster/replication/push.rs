@@ -1,4 +1,4 @@
-//! Both ends of a push stream, which carries new writes, summaries and heartbeats.
+//! The sending end of a push stream, which carries new writes, summaries and heartbeats.
 //!
 //! The feed serves as the send queue for this node's own writes. Only a small window of them is in
 //! flight on a slow link. A peer that falls behind misses pushes and gets a sync session instead,
@@ -16,23 +16,25 @@ use super::lag::Lag;
 use super::offers;
 use super::pacer::PushAllowance;
 use super::shared::Shared;
-use super::stream::{StreamError, check_values, send};
+use super::stream::{StreamError, send};
 use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE};
-use crate::lanes::LANES_PROTOCOL;
 use crate::pacing::{LatestWrites, pushed_bytes};
 use crate::peer::{Stream, StreamKind};
+use crate::units::{Change, Grouper, Unit, may_stand_in};
+use kvs_core::model::NodeId;
 use kvs_core::model::member::StoreSummary;
-use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::reconcile::Replica;
-use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed, WireRecord};
+use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed};
 use kvs_store::feed::{Cause, FeedEntry, FeedReader, Missed};
-use kvs_store::{MergeResult, StorageError, Store};
+use kvs_store::{StorageError, Store};
 
 /// A frame with this many records is a sign of load. Unless it was large, the next one waits for
 /// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
 const GATHER_RECORDS_MIN: usize = 8;
 const GATHER_FOR: Duration = Duration::from_millis(4);
+/// A transaction of up to this size is pushed in one frame, however slow the link.
+const UNIT_BYTES_MIN: usize = 16 << 10;
 /// Every write changes every node's summary to every peer. So the pause between summaries is this
 /// times the square of the number of peers, which keeps them a small part of the traffic.
 const SUMMARY_PAUSE: Duration = Duration::from_millis(7);
@@ -61,6 +63,7 @@ struct Pusher<'a> {
     id: NodeId,
     stream: Stream,
     feed: FeedReader,
+    grouper: Grouper,
     in_flight: VecDeque<InFlight>,
     last_summary: StoreSummary,
     /// The earliest time for the next summary with a new fingerprint.
@@ -81,6 +84,7 @@ impl<'a> Pusher<'a> {
             id,
             stream: connection.link.open(StreamKind::Push).await?,
             feed: shared.store.feed().read_from_now(),
+            grouper: Grouper::default(),
             in_flight: VecDeque::new(),
             last_summary: shared.summary(),
             paused_until: shared.clock.instant(),
@@ -168,7 +172,7 @@ impl<'a> Pusher<'a> {
         let (reports, now) = (self.shared.store.reports(), self.shared.clock.instant());
         let version = reports.version();
         let is_due = self.reports_sent.is_none_or(|(told, next)| told != version && now >= next);
-        if is_due && self.connection.link.protocol() >= 10 {
+        if is_due {
             let Ok(count) = reports.count_capped().await else { return Ok(()) };
             self.reports_sent = Some((version, now + PAUSE));
             send(&mut self.stream, &Push::LostWrites(count)).await?;
@@ -186,7 +190,7 @@ impl<'a> Pusher<'a> {
             return Ok(());
         }
         if store.clocks().error().is_some() {
-            leave_to_session(self.shared, self.connection);
+            self.shared.leave_to_session(self.connection);
             return Ok(());
         }
         let mut writes = CausalContext::default();
@@ -218,78 +222,101 @@ impl<'a> Pusher<'a> {
             return Vec::new();
         };
         let mut records = Vec::new();
-        for entry in self.take_entries(first, allowance) {
-            match load_pushed(self.shared, &entry).await {
-                Ok(record) => records.extend(record),
-                Err(StorageError::Unconfirmed) => leave_to_session(self.shared, self.connection),
-                Err(error) => {
-                    tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
-                    self.on_missed(1);
+        for unit in self.take_entries(first, allowance) {
+            let start = records.len();
+            for entry in unit {
+                match load_pushed(self.shared, &entry).await {
+                    Ok(Some(record)) => {
+                        records.push(record);
+                        continue;
+                    }
+                    Ok(None) | Err(StorageError::Unconfirmed) => {
+                        self.shared.leave_to_session(self.connection);
+                    }
+                    Err(error) => {
+                        tracing::warn!(key = %entry.key, %error, "cannot read a record to push it");
+                        self.on_missed(1);
+                    }
                 }
+                records.truncate(start);
+                break;
             }
         }
         records
     }
 
-    /// Takes the writes for one frame from the feed.
-    fn take_entries(
-        &mut self,
-        first: Arc<FeedEntry>,
-        allowance: PushAllowance,
-    ) -> Vec<Arc<FeedEntry>> {
+    /// Takes the writes for one frame from the feed. A single write is a unit of its own.
+    fn take_entries(&mut self, first: Arc<FeedEntry>, allowance: PushAllowance) -> Vec<Unit> {
         let mut chosen = Vec::new();
         let mut bytes = 0;
         // The first write has waited longest, so it decides for the whole frame.
         let mut oldest_age = None;
-        let (mut latest, mut late) = (LatestWrites::default(), 0);
-        let can_offer = self.connection.link.protocol() >= LANES_PROTOCOL;
+        let (mut latest, mut missed) = (LatestWrites::default(), 0);
         // The next session cannot begin before this one has fetched all its large values.
-        let offers_late_writes = can_offer && self.connection.session.try_lock().is_err();
-        let value_bytes_max = self.shared.limits.header_only_bytes_min.saturating_sub(1);
+        let offers_late_writes = self.connection.session.try_lock().is_err();
+        let large_bytes_min = self.shared.limits.header_only_bytes_min;
         let mut next = Some(first);
         while let Some(entry) = next {
-            if can_offer && is_large(self.shared, &entry) {
-                self.queue_offer(&entry);
-            } else if entry.cause == Cause::Client {
-                // Other changes reach the peer from their origin or through a session.
-                let written_at = entry.header.version.timestamp;
+            // Other changes reach the peer from their origin or through a session.
+            let is_own = entry.cause == Cause::Client;
+            let written_at = entry.header.version.timestamp;
+            let unit = match self.grouper.group(entry) {
+                Some(Change::Single(entry)) if is_own || is_large(self.shared, &entry) => {
+                    vec![entry]
+                }
+                Some(Change::Unit(unit)) => unit,
+                Some(Change::Part(_)) if is_own => {
+                    missed += 1;
+                    Vec::new()
+                }
+                _ => Vec::new(),
+            };
+            let size =
+                unit.iter().map(|it| pushed_bytes(it, large_bytes_min.saturating_sub(1))).sum();
+            let is_long = unit.len() > 1 && size > allowance.frame_bytes.max(UNIT_BYTES_MIN);
+            if unit.iter().any(|it| is_large(self.shared, it)) || (is_own && is_long) {
+                self.queue_offer(&unit);
+            } else if is_own && !unit.is_empty() {
                 let age =
                     *oldest_age.get_or_insert_with(|| self.shared.clock.now().since(written_at));
-                let size = pushed_bytes(&entry, value_bytes_max);
                 if age > allowance.age_max {
                     if offers_late_writes {
-                        self.queue_offer(&entry);
+                        self.queue_offer(&unit);
                     } else {
-                        late += 1;
+                        missed += unit.len();
                     }
-                    latest.push(entry, size);
+                    latest.push(unit, size);
                 } else {
                     bytes += size;
-                    chosen.push(entry);
+                    chosen.push(unit);
                 }
             }
             next = if bytes < allowance.frame_bytes { self.feed.try_next() } else { None };
         }
-        chosen.extend(latest.into_iter().map(|(entry, _)| entry));
-        if late > chosen.len() {
-            self.on_missed((late - chosen.len()) as u64);
+        for (unit, _) in latest.into_iter() {
+            missed -= if offers_late_writes { 0 } else { unit.len() };
+            chosen.push(unit);
+        }
+        if missed > 0 {
+            self.on_missed(missed as u64);
         }
         chosen
     }
 
-    /// Queues an offer of this node's write. Also relays a value that has come from another member,
+    /// Queues an offer of this node's writes. Also relays values that have come from another member,
     /// which spares the writer's link a second copy.
-    fn queue_offer(&self, entry: &FeedEntry) {
+    fn queue_offer(&self, unit: &Unit) {
         let Self { shared, connection, id, .. } = *self;
-        if entry.cause == Cause::Client {
-            if !offers::enqueue(shared, connection, entry) {
-                self.on_missed(1);
+        let Some(first) = unit.first() else { return };
+        if first.cause == Cause::Client {
+            if !offers::enqueue(shared, connection, unit) {
+                self.on_missed(unit.len() as u64);
             }
-        } else if entry.cause == Cause::Peer
+        } else if first.cause == Cause::Peer
             && !shared.is_syncing()
-            && shared.connections().relays_to(shared.me.id, entry.header.origin, id)
+            && shared.connections().relays_to(shared.me.id, first.header.origin, id)
         {
-            offers::enqueue(shared, connection, entry);
+            offers::enqueue(shared, connection, unit);
         }
     }
 
@@ -298,14 +325,8 @@ impl<'a> Pusher<'a> {
         let peer = &self.connection.peer().name;
         // This is routine on a slow link.
         tracing::debug!(%peer, writes, "the peer missed pushes; a session will follow");
-        leave_to_session(self.shared, self.connection);
+        self.shared.leave_to_session(self.connection);
     }
-}
-
-/// Notes that the peer has not got some of this node's writes.
-pub(super) fn leave_to_session(shared: &Shared, connection: &PeerConnection) {
-    shared.statuses.change_lag(connection.peer().id, Lag::on_missed);
-    connection.request_session();
 }
 
 /// Whether an entry has a new value that would hold up the writes behind it.
@@ -314,7 +335,7 @@ fn is_large(shared: &Shared, entry: &FeedEntry) -> bool {
 }
 
 /// Returns what to push for a feed entry. If the value has to be read from the store, the result may
-/// be newer than the entry.
+/// be newer than the entry. `None` leaves the write to a session.
 async fn load_pushed(shared: &Shared, entry: &FeedEntry) -> Result<Option<Pushed>, StorageError> {
     let FeedEntry { key, header, replaced, .. } = entry;
     let size_max = shared.limits.header_only_bytes_min;
@@ -332,103 +353,10 @@ async fn load_pushed(shared: &Shared, entry: &FeedEntry) -> Result<Option<Pushed
             None => Ok(store.sessions().record(&key)?.map(|it| (it.header, Some(it.body)))),
         };
         let read: Result<_, StorageError> = shared.store.blocking(read).await;
-        let Some(record) = read? else { return Ok(None) };
+        let Some(record) = read?.filter(|(current, _)| may_stand_in(current, header)) else {
+            return Ok(None);
+        };
         record
     };
     Ok(Some(Pushed { key: key.clone(), header, body, replaced: *replaced }))
-}
-
-/// Serves a push stream. Each frame is made durable before the next is read, so a peer cannot
-/// exhaust memory.
-pub(super) async fn merge_pushes(
-    shared: &Shared,
-    connection: &PeerConnection,
-    stream: &mut Stream,
-) -> Result<(), StreamError> {
-    let from = connection.peer();
-    let mut has_summary = false;
-    while let Some(frame) = stream.receive().await? {
-        match wire::decode(&frame)? {
-            Push::Records { now, records } => {
-                let count = records.len() as u64;
-                let merged = merge_frame(shared, now, records).await;
-                send(stream, &answer_push(shared, connection, count, merged)?).await?;
-            }
-            Push::Summary(summary) => {
-                shared.statuses.on_summary(from.id, summary);
-                if !has_summary {
-                    has_summary = true;
-                    connection.pacer().first_summary_arrived();
-                    shared.connections_changed.notify_one();
-                    connection.schedule_changed.notify_one();
-                }
-                // One complete session with a serving peer ends the initial sync.
-                if shared.is_syncing() && !summary.syncing {
-                    shared.request_session(from.id);
-                }
-            }
-            Push::Heartbeat => {}
-            Push::LostWrites(count) => shared.statuses.set_lost_writes(from.id, count),
-        }
-    }
-    Ok(())
-}
-
-async fn merge_frame(
-    shared: &Shared,
-    now: Timestamp,
-    records: Vec<Pushed>,
-) -> Result<MergeResult, StreamError> {
-    let replaced: Vec<Dot> = records.iter().filter_map(|record| record.replaced).collect();
-    let mut whole = Vec::new();
-    let mut headers = Vec::new();
-    for Pushed { key, header, body, .. } in records {
-        match body {
-            Some(body) => whole.push(WireRecord { key, header, body }),
-            None => headers.push((key, header)),
-        }
-    }
-    let whole = check_values(&shared.store, whole).await?;
-    merge_pushed(shared, now, whole, headers, replaced).await
-}
-
-/// Merges what a peer has pushed or offered, unless its clock, which shows `now`, is wrong.
-pub(super) async fn merge_pushed(
-    shared: &Shared,
-    now: Timestamp,
-    records: Vec<(Key, Record)>,
-    headers: Vec<(Key, Header)>,
-    replaced: Vec<Dot>,
-) -> Result<MergeResult, StreamError> {
-    if !shared.store.clocks().accepts_push(now) {
-        return Err(StreamError::Clocks);
-    }
-    let whole = records.iter().map(|(_, record)| &record.header);
-    shared.check_timestamps(whole.chain(headers.iter().map(|(_, header)| header)))?;
-    Ok(shared.store.sessions().apply_pushed(records, headers, replaced).await?)
-}
-
-/// Returns the answer to a push or an offer of `count` records. A session fetches those that were
-/// not merged.
-pub(super) fn answer_push(
-    shared: &Shared,
-    connection: &PeerConnection,
-    count: u64,
-    merged: Result<MergeResult, StreamError>,
-) -> Result<PushAnswer, StreamError> {
-    shared.metrics.push_records.get_or_create(&[("direction", "received")]).inc_by(count);
-    match merged {
-        Ok(applied) if applied.is_complete() => return Ok(PushAnswer::Durable),
-        Ok(_) => connection.request_session(),
-        Err(StreamError::Clocks) => {
-            shared.metrics.pushes_untaken.inc_by(count);
-            connection.request_session();
-        }
-        Err(StreamError::Write(_)) if shared.store.disk().merge_pause_reason().is_some() => {
-            // A session will deliver these once there is disk space.
-            shared.metrics.merges_paused.inc_by(count);
-        }
-        Err(error) => return Err(error),
-    }
-    Ok(PushAnswer::NotStored)
 }

@@ -17,7 +17,7 @@ use super::stream::{StreamError, check_response, merge_error, receive, send};
 use super::timing::SHORT_PAUSE;
 use super::transfer::Transfer;
 use super::try_acquire;
-use crate::lanes::{LANES_PROTOCOL, Lane};
+use crate::lanes::Lane;
 use crate::peer::{PeerError, Stream, StreamKind};
 use kvs_core::model::member::{StoreSummary, SyncResult};
 use kvs_core::model::{Key, NodeId, Record, Timestamp};
@@ -205,6 +205,7 @@ impl Pull<'_> {
                 Ok(Step::Send(Request::End { .. })) => {
                     // The responder sends no more values once it has answered the end.
                     self.fetch_values(transfer).await?;
+                    transfer.merge_deferred().await?;
                     transfer.send(Request::End { summary: shared.summary() }).await?;
                     self.handle_response(transfer).await?;
                     continue;
@@ -223,6 +224,7 @@ impl Pull<'_> {
                 // A peer whose disk is full still sends its values.
                 Err(paused @ SessionError::Paused(_)) => {
                     transfer.fetch_up_to(Lane::Large).await?;
+                    transfer.merge_deferred().await?;
                     return Err(paused.into());
                 }
                 Err(error) => return Err(error.into()),
@@ -237,7 +239,7 @@ impl Pull<'_> {
     /// Only one side fetches at a time, so both fetch their medium values before any large one.
     async fn fetch_values(&self, transfer: &mut Outgoing<'_>) -> Result<(), StreamError> {
         transfer.fetch_up_to(Lane::Medium).await?;
-        if transfer.lacks_values() && self.connection.link.protocol() >= LANES_PROTOCOL {
+        if transfer.lacks_values() {
             transfer.send(Request::Yield).await?;
             if check_response(transfer.receive().await?.0)? != Response::Stored {
                 return Err(StreamError::unexpected());
@@ -259,6 +261,10 @@ impl Pull<'_> {
             transfer.send(request).await?;
         }
         let applied = transfer.merge_and_track_lacking(records, headers).await?;
+        self.initiator.deferred().extend(applied.deferred.into_iter().map(|(key, _)| key));
+        if !transfer.exchange.has_deferred() {
+            self.initiator.deferred().clear();
+        }
         if has_asked {
             self.handle_response(transfer).await?;
         }
@@ -363,6 +369,7 @@ async fn serve(
     let mut transfer = Transfer::new(shared, connection, stream, opened);
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
     transfer.fetch_up_to(Lane::Large).await?;
+    transfer.merge_deferred().await?;
     transfer.finish().await?;
     record_completion(shared, connection, start, first, last).await?;
     // This goes last, because the initiator takes it as proof that this node has all its writes.

@@ -1,6 +1,6 @@
 //! What all replication tasks share: this node's handles, and what it tells its peers about itself.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -11,14 +11,17 @@ use tokio_util::sync::CancellationToken;
 
 use super::connection::PeerConnection;
 use super::connections::PeerConnections;
+use super::in_transit::InTransit;
+use super::lag::Lag;
 use super::pacer::InitialState;
 use super::partial::TransferBuffers;
 use super::status::Statuses;
 use super::stream::StreamError;
-use super::values::InTransit;
 use super::waiters::SyncWaiters;
+use crate::hub_links::HubLinks;
 use crate::peer::Link;
 use crate::quorum::Quorum;
+use crate::units::Failures;
 use kvs_core::model::member::{Connected, StoreSummary};
 use kvs_core::model::{Header, Member, MemberState, NodeId, Timestamp};
 use kvs_core::proto::context::RUNS_STORED_MAX;
@@ -36,6 +39,7 @@ pub(super) struct Shared {
     pub(super) me: Member,
     pub(super) store: Store,
     pub(super) quorum: Quorum,
+    pub(super) hubs: HubLinks,
     pub(super) settings: config::SyncConfig,
     /// The interval between heartbeats.
     pub(super) heartbeat: Duration,
@@ -52,6 +56,8 @@ pub(super) struct Shared {
     /// The members whose connections carry data.
     pub(super) connected: watch::Sender<Connected>,
     pub(super) waiters: SyncWaiters,
+    /// The sessions with each peer that have lost deferred records, since the last complete one.
+    pub(super) failures: Mutex<BTreeMap<NodeId, Failures>>,
     pub(super) buffers: TransferBuffers,
     /// The large values that this node is fetching, and those that it is sending.
     pub(super) arriving: Arc<InTransit>,
@@ -122,6 +128,12 @@ impl Shared {
 
     pub(super) fn connections(&self) -> MutexGuard<'_, PeerConnections> {
         self.connections.lock()
+    }
+
+    /// Notes that the peer has not got some of this node's writes.
+    pub(super) fn leave_to_session(&self, connection: &PeerConnection) {
+        self.statuses.change_lag(connection.peer().id, Lag::on_missed);
+        connection.request_session();
     }
 
     /// Requests a session, if the peer is connected.

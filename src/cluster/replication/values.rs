@@ -4,103 +4,30 @@
 //! that sent the header. The value arrives in chunks, so an interrupted transfer can be resumed.
 //!
 //! Several peers often name the same value, or ask for it. A second copy would only compete with the
-//! first for this node's link, so it waits while the first is [in transit](InTransit). By then it is
-//! usually not needed any more. "Large values" in `src/DESIGN.md` says when it stops waiting.
+//! first for this node's link, so it waits while the first is [in transit](super::in_transit). By
+//! then it is usually not needed any more. "Large values" in `src/DESIGN.md` says when it stops waiting.
 
-use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use serde::Serialize;
-use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
 use super::connection::PeerConnection;
+use super::in_transit::{SentValues, TransitGuard};
+use super::offer_queue::BATCH_BYTES;
 use super::shared::Shared;
 use super::stream::{StreamError, check_values, send};
 use super::timing::{LAN_ROUND_TRIP, SLOW};
-use crate::lanes::{LANES_PROTOCOL, Lane};
+use crate::lanes::{Lane, hash_and_size};
 use crate::peer::Stream;
-use kvs_core::model::{Content, Dot, Header, Key, NodeId, Record};
+use kvs_core::model::{Dot, Header, Key, Record};
 use kvs_core::proto::reconcile::{Replica, SessionError};
 use kvs_core::proto::wire::bulk::{Bulk, WantedValue};
 use kvs_core::proto::wire::{self, FRAME_BYTES_MAX, HeaderOnly, WireRecord};
 use kvs_store::{Exchange, MergeResult, StorageError, Store};
 
 const CHUNK_BYTES: usize = 16 << 10;
-/// The target size of the values that are asked for at once. It matches a stream's window.
-pub(super) const BATCH_BYTES: usize = 2 << 20;
-
-/// The writes whose values are arriving at a node, or those whose values are leaving it.
-#[derive(Default)]
-pub(super) struct InTransit {
-    /// Counts the transfers of each write with each peer.
-    transfers: Mutex<BTreeMap<(Dot, NodeId), usize>>,
-    transfer_ended: Notify,
-    /// Values that have left, and until when their receiver may still be relaying them.
-    relayed_until: Mutex<BTreeMap<Dot, Instant>>,
-}
-
-/// Marks a value as in transit until it is dropped.
-struct TransitGuard {
-    in_transit: Arc<InTransit>,
-    dot: Dot,
-    peer: NodeId,
-}
-
-/// Values that were sent, but may still be in a buffer.
-pub(super) struct SentValues {
-    guards: Vec<TransitGuard>,
-    began: Instant,
-}
-
-impl SentValues {
-    /// The peer's next message shows that the values have arrived. It gets as long again to relay
-    /// them, or the others would get their copies from this node just before it offers them.
-    pub(super) fn on_delivered(self, now: Instant) {
-        let Some(TransitGuard { in_transit, .. }) = self.guards.first() else { return };
-        let mut relayed_until = in_transit.relayed_until.lock();
-        relayed_until.retain(|_, until| now < *until);
-        relayed_until.extend(self.guards.iter().map(|guard| (guard.dot, now + (now - self.began))));
-    }
-}
-
-impl InTransit {
-    /// Begins a transfer with `peer`, unless there is one with a peer that it `waits_for`.
-    fn begin(
-        self: &Arc<Self>,
-        dot: Dot,
-        peer: NodeId,
-        waits_for: impl Fn(NodeId) -> bool,
-    ) -> Option<TransitGuard> {
-        let mut transfers = self.transfers.lock();
-        let all_peers = (dot, NodeId::from_u128(0))..=(dot, NodeId::from_u128(u128::MAX));
-        if transfers.range(all_peers).any(|((_, other), _)| waits_for(*other)) {
-            return None;
-        }
-        *transfers.entry((dot, peer)).or_default() += 1;
-        Some(TransitGuard { in_transit: self.clone(), dot, peer })
-    }
-
-    fn is_being_relayed(&self, dot: Dot, now: Instant) -> bool {
-        self.relayed_until.lock().get(&dot).is_some_and(|until| now < *until)
-    }
-}
-
-impl Drop for TransitGuard {
-    fn drop(&mut self) {
-        let Self { in_transit, dot, peer } = self;
-        if let Entry::Occupied(mut transfers) = in_transit.transfers.lock().entry((*dot, *peer)) {
-            *transfers.get_mut() -= 1;
-            if *transfers.get() == 0 {
-                transfers.remove();
-            }
-        }
-        in_transit.transfer_ended.notify_waiters();
-    }
-}
 
 /// The offer or the sync session that needs the values. It has the stream to the peer, and it
 /// merges what arrives by its own rules.
@@ -127,8 +54,7 @@ pub(super) async fn fetch(
         (Lane::of(header.content.size()), !is_begun)
     });
     let mut progress_at = shared.clock.instant();
-    // Peers of earlier releases cannot refuse.
-    let mut is_patient = connection.link.protocol() >= LANES_PROTOCOL;
+    let mut is_patient = true;
     let (waiting, received) = (named.into(), (progress_at, 0));
     let mut fetch = Fetch { shared, connection, requester, waiting, received, arrived: None };
     while !fetch.waiting.is_empty() {
@@ -338,15 +264,11 @@ pub(super) async fn serve_fetch<M: Serialize>(
         let is_refused = may_refuse && leaving.is_being_relayed(dot, began);
         if is_refused { None } else { leaving.begin(dot, peer, |_| may_refuse) }
     };
-    let FetchAnswer { wanted, mut guards, busy } = shared
+    let FetchAnswer { wanted, guards, busy } = shared
         .store
         .blocking(|store| begin_sending(store, wanted, guard_for))
         .await
         .map_err(SessionError::Store)?;
-    if connection.link.protocol() < LANES_PROTOCOL {
-        // Such a peer relays nothing, so it is not worth waiting for.
-        guards.clear();
-    }
     if may_refuse {
         send(stream, &wrap(Bulk::Busy(busy))).await?;
     }
@@ -400,15 +322,4 @@ fn begin_sending(
 
 fn chunks_in(bytes: usize) -> u32 {
     u32::try_from(bytes / CHUNK_BYTES).unwrap_or(u32::MAX)
-}
-
-/// Returns the hash and size of a record's value. Both are zero for a tombstone. A peer can claim any
-/// size, so it is capped at that of the largest value.
-fn hash_and_size(header: &Header) -> ([u8; 32], usize) {
-    match header.content {
-        Content::Value { hash, size, .. } => {
-            (hash, usize::try_from(size).unwrap_or(usize::MAX).min(FRAME_BYTES_MAX))
-        }
-        Content::Tombstone => ([0; 32], 0),
-    }
 }

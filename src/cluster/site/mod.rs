@@ -27,8 +27,6 @@ use kvs_core::proto::wire::{self, WireError};
 use kvs_store::{StorageError, WriteError};
 pub use uplink::{HubStream, Site, SiteParts, SiteRunner, Uplink};
 
-/// Writes that have waited for this long are no longer pushed, so that the next one is prompt.
-const PUSH_WAIT: Duration = Duration::from_secs(2);
 /// How long a hub that is about to stop waits for its sites to leave.
 const HANDOVER_WAIT: Duration = Duration::from_secs(1);
 const HANDOVER_POLL: Duration = Duration::from_millis(10);

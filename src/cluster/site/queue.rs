@@ -30,6 +30,11 @@ impl KeyQueue {
         self.is_waiting.contains(key)
     }
 
+    /// Whether the key is waiting or under way.
+    pub(super) fn contains(&self, key: &Key) -> bool {
+        self.is_waiting(key) || self.under_way.contains_key(key)
+    }
+
     pub(super) fn is_idle(&self) -> bool {
         self.waiting.is_empty() && self.under_way.is_empty()
     }

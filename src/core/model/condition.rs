@@ -135,6 +135,11 @@ impl Expected {
             Self::Json(json) if is_quoted(json.as_str().as_bytes(), value.trim_ascii()) => {
                 Some("it has no quotes, unlike a JSON string in `data`; expect it as `text`")
             }
+            Self::Json(_) if json::check(value).is_err() && json::check_document(value).is_ok() => {
+                Some(
+                    "a duplicate member makes it ambiguous as JSON; expect its `uuid` or its bytes",
+                )
+            }
             Self::Bytes(bytes) if is_quoted(value, bytes) => {
                 Some("it is a JSON string, so the quotes are part of it; expect it with them")
             }

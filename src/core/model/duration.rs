@@ -1,4 +1,4 @@
-//! Durations in the API's format, `[1-9][0-9]*(ms|s|m|h|d)?`. The default unit is seconds.
+//! Durations, as options, settings and requests give them: `90` (seconds), `250ms` or `1h30m`.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ pub const DURATION_MAX: Duration = Duration::from_secs(36_500 * 24 * 60 * 60);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{0}` is not a duration; write a whole number and ms, s, m, h or d (no unit: seconds), from \
-     1ms to 36500d, as in `250ms` or `10s`"
+     1ms to 36500d, as in `250ms`, `10s` or `1h30m`"
 )]
 pub struct DurationError(pub String);
 
@@ -20,23 +20,32 @@ pub struct DurationError(pub String);
 /// # Errors
 /// Fails if `text` is malformed or out of range.
 pub fn parse(text: &str) -> Result<Duration, DurationError> {
-    let error = || DurationError(super::shown(text));
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    if number.is_empty() || number.starts_with('0') {
-        return Err(error());
+    let millis = if text.starts_with('0') { None } else { sum_millis(text) };
+    let duration = millis.map(Duration::from_millis).filter(|it| *it <= DURATION_MAX);
+    duration.ok_or_else(|| DurationError(super::shown(text)))
+}
+
+fn sum_millis(text: &str) -> Option<u64> {
+    let (mut rest, mut total) = (text, 0_u64);
+    loop {
+        let (number, tail) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+        let (unit, tail) = tail.split_at(tail.bytes().take_while(u8::is_ascii_alphabetic).count());
+        let millis: u64 = match unit {
+            "ms" => 1,
+            "s" => 1_000,
+            "m" => 60_000,
+            "h" => 3_600_000,
+            "d" => 86_400_000,
+            // Only a number by itself is seconds, because `1h30` is ambiguous.
+            "" if number == text => 1_000,
+            _ => return None,
+        };
+        total = total.checked_add(number.parse::<u64>().ok()?.checked_mul(millis)?)?;
+        if tail.is_empty() {
+            return Some(total);
+        }
+        rest = tail;
     }
-    let number: u64 = number.parse().map_err(|_| error())?;
-    let millis: u64 = match unit {
-        "ms" => 1,
-        "" | "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => return Err(error()),
-    };
-    let duration = Duration::from_millis(number.checked_mul(millis).ok_or_else(error)?);
-    if duration <= DURATION_MAX { Ok(duration) } else { Err(error()) }
 }
 
 /// Formats a duration in the largest unit that divides it evenly, ignoring fractions of a
@@ -66,6 +75,17 @@ mod tests {
         for bad in
             ["", "0", "01s", "1.5s", "-1", "+1", "1 s", "1w", "s", "36501d", "99999999999999999999"]
         {
+            assert!(parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn durations_can_combine_units() {
+        for text in ["1h30m", "1h30m0s", "1h05m1500s"] {
+            assert_eq!(parse(text), Ok(Duration::from_secs(5400)), "{text}");
+        }
+        assert_eq!(parse("1s500ms"), Ok(Duration::from_millis(1500)));
+        for bad in ["1h30", "1h 30m", "1hm", "1h-5m", "0h0m", "1hé", "36500d1s"] {
             assert!(parse(bad).is_err(), "{bad}");
         }
     }

@@ -9,6 +9,7 @@
 //! two objects list their members in different orders and have to be sorted.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::ops::Range;
 
 use bytes::Bytes;
@@ -36,16 +37,47 @@ pub fn check(bytes: &[u8]) -> Result<(), serde_json::Error> {
 /// # Errors
 /// See [`check`].
 pub fn checked(bytes: &[u8]) -> Result<&RawValue, serde_json::Error> {
+    parse(bytes, Names::Unique)
+}
+
+/// Like [`check`], but for a document that kvs only passes on. Its names may repeat, which RFC 8259
+/// allows, and which people use for comments.
+///
+/// # Errors
+/// See [`check`].
+pub fn check_document(bytes: &[u8]) -> Result<(), serde_json::Error> {
+    parse(bytes, Names::Any).map(drop)
+}
+
+/// Completes a sentence about a text that has failed [`check`], such as "the patch ...".
+pub fn verdict(error: &serde_json::Error) -> String {
+    if error.is_data() {
+        return format!("is valid JSON, but kvs cannot use it here: {error}");
+    }
+    // These two messages do not say what the parser has found instead.
+    let is_vague =
+        ["expected value", "key must be"].iter().any(|it| error.to_string().starts_with(it));
+    let hint = " (JSON has no comments, trailing commas, NaN, unquoted words or no-break spaces)";
+    format!("is not valid JSON: {error}{}", if is_vague { hint } else { "" })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Names {
+    Unique,
+    Any,
+}
+
+fn parse(bytes: &[u8], rule: Names) -> Result<&RawValue, serde_json::Error> {
     if u32::try_from(bytes.len()).is_err() {
         return Err(serde_json::Error::custom("longer than 4 GiB"));
     }
     let raw: &RawValue = serde_json::from_slice(bytes)?;
-    check_structure(raw.get(), DEPTH_MAX).map(|()| raw)
+    check_structure(raw.get(), DEPTH_MAX, rule).map(|()| raw)
 }
 
 /// Whether valid JSON stays within [`DEPTH_MAX`] when embedded `levels` deep in another document.
 pub fn fits_into(text: &str, levels: usize) -> bool {
-    check_structure(text, DEPTH_MAX.saturating_sub(levels)).is_ok()
+    check_structure(text, DEPTH_MAX.saturating_sub(levels), Names::Unique).is_ok()
 }
 
 /// Iterates over the member names in valid JSON. Yields nothing unless it is an object.
@@ -116,6 +148,8 @@ impl Text {
 thread_local! {
     /// How many tokens this thread has skipped, which tests take for the work done.
     pub(super) static SKIPPED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+    /// The same for the bytes of strings that it has decoded or compared.
+    static READ: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 /// A cursor over syntactically valid JSON. On invalid input the results are meaningless, but every
@@ -229,12 +263,8 @@ impl<'a> Cursor<'a> {
         self.text.get(position.start as usize..position.end as usize).unwrap_or_default()
     }
 
-    fn name_in(&self, name: &Range<u32>) -> Cow<'a, str> {
-        decoded(self.slice(name))
-    }
-
     fn sort(&self, names: &mut [Range<u32>]) {
-        names.sort_unstable_by(|a, b| self.name_in(a).cmp(&self.name_in(b)));
+        names.sort_unstable_by(|a, b| compare_names(self.slice(a), self.slice(b)));
     }
 
     /// Rejects duplicate member names.
@@ -246,15 +276,17 @@ impl<'a> Cursor<'a> {
         // Without escapes, most pairs of names can be told apart by their lengths.
         let compare = |a: &Range<u32>, b: &Range<u32>| {
             if has_escapes {
-                return self.name_in(a).cmp(&self.name_in(b));
+                return compare_names(self.slice(a), self.slice(b));
             }
             a.len().cmp(&b.len()).then_with(|| self.slice(a).cmp(self.slice(b)))
         };
         names.sort_unstable_by(compare);
         match names.iter().zip(names.iter().skip(1)).find(|(a, b)| compare(a, b).is_eq()) {
             Some((twice, _)) => {
-                let name = super::shown(&self.name_in(twice));
-                Err(serde_json::Error::custom(format_args!("duplicate member `{name}`")))
+                let name = super::shown(&decoded(self.slice(twice)));
+                Err(serde_json::Error::custom(format_args!(
+                    "the duplicate member `{name}` makes it ambiguous"
+                )))
             }
             None => Ok(()),
         }
@@ -272,6 +304,39 @@ impl<'a> Cursor<'a> {
     }
 }
 
+/// The members of an object, from which each can be taken once. A hash map would need ten times the
+/// memory of the text.
+pub(super) struct Members<'a> {
+    cursor: Cursor<'a>,
+    long: &'a [Range<u32>],
+    sorted: Vec<Range<u32>>,
+    is_taken: Vec<bool>,
+}
+
+impl<'a> Members<'a> {
+    /// Lists the object at offset `at`. `long` has the [`long_containers`] of `text`.
+    pub(super) fn of(text: &'a str, long: &'a [Range<u32>], at: usize) -> Self {
+        let mut cursor = Cursor { text, at: at + 1 };
+        let sorted = cursor.members(long);
+        Self { cursor, long, is_taken: vec![false; sorted.len()], sorted }
+    }
+
+    /// Finds the value of the member with this quoted `name`, unless it has been taken before.
+    pub(super) fn take(&mut self, name: &str) -> Option<Range<usize>> {
+        let Self { cursor, long, sorted, is_taken } = self;
+        let found = sorted.binary_search_by(|it| compare_names(cursor.slice(it), name)).ok()?;
+        if std::mem::replace(is_taken.get_mut(found)?, true) {
+            return None;
+        }
+        cursor.at = sorted.get(found)?.end as usize;
+        cursor.take(b':');
+        cursor.peek();
+        let from = cursor.at;
+        cursor.skip(long);
+        Some(from..cursor.at)
+    }
+}
+
 /// Offsets are stored in 32 bits to save memory. [`check`] rejects larger documents.
 fn offset(at: usize) -> u32 {
     u32::try_from(at).unwrap_or(u32::MAX)
@@ -279,7 +344,7 @@ fn offset(at: usize) -> u32 {
 
 /// Indexes the large arrays and objects by start offset. Without the index, a container would be
 /// rescanned once per enclosing level.
-fn long_containers(text: &str) -> Vec<Range<u32>> {
+pub(super) fn long_containers(text: &str) -> Vec<Range<u32>> {
     let mut cursor = Cursor::new(text);
     let mut open = Vec::new();
     let mut found = Vec::new();
@@ -307,7 +372,7 @@ fn long_containers(text: &str) -> Vec<Range<u32>> {
 
 /// Checks the depth, member names and escapes of a text whose syntax is valid. Each list with values
 /// runs this for every document, so it looks at most bytes only once.
-fn check_structure(text: &str, depth_max: usize) -> Result<(), serde_json::Error> {
+fn check_structure(text: &str, depth_max: usize, rule: Names) -> Result<(), serde_json::Error> {
     let cursor = Cursor::new(text);
     // The member names of all open objects, and where those of each open container begin.
     let (mut names, mut open) = (Vec::new(), Vec::new());
@@ -330,7 +395,7 @@ fn check_structure(text: &str, depth_max: usize) -> Result<(), serde_json::Error
                     has_escapes = true;
                 }
             }
-            b':' => names.push(string.clone()),
+            b':' if rule == Names::Unique => names.push(string.clone()),
             b'[' | b'{' if open.len() < depth_max => open.push(names.len()),
             b'[' | b'{' => {
                 return Err(serde_json::Error::custom(format!(
@@ -350,11 +415,62 @@ fn check_structure(text: &str, depth_max: usize) -> Result<(), serde_json::Error
 
 /// Strips the quotes and resolves escapes.
 pub(super) fn decoded(quoted: &str) -> Cow<'_, str> {
+    #[cfg(test)]
+    READ.set(READ.get() + quoted.len());
     if quoted.contains('\\') {
         return Cow::Owned(serde_json::from_str(quoted).unwrap_or_default());
     }
-    let inner = quoted.strip_prefix('"').and_then(|inner| inner.strip_suffix('"'));
-    Cow::Borrowed(inner.unwrap_or(quoted))
+    Cow::Borrowed(unquoted(quoted))
+}
+
+fn unquoted(quoted: &str) -> &str {
+    quoted.strip_prefix('"').and_then(|inner| inner.strip_suffix('"')).unwrap_or(quoted)
+}
+
+/// Like [`decoded`], but only reads as far as the caller does.
+pub(super) fn characters(quoted: &str) -> impl Iterator<Item = char> {
+    let mut rest = unquoted(quoted).chars();
+    let code_unit = |rest: &mut std::str::Chars<'_>| {
+        let (digits, after) = rest.as_str().split_at_checked(4)?;
+        *rest = after.chars();
+        u16::from_str_radix(digits, 16).ok()
+    };
+    std::iter::from_fn(move || {
+        #[cfg(test)]
+        READ.set(READ.get() + 1);
+        let next = rest.next()?;
+        if next != '\\' {
+            return Some(next);
+        }
+        Some(match rest.next()? {
+            'b' => '\u{8}',
+            'f' => '\u{c}',
+            'n' => '\n',
+            'r' => '\r',
+            't' => '\t',
+            'u' => {
+                let first = code_unit(&mut rest)?;
+                // The second escape of a surrogate pair is only read if it is needed.
+                let second = std::iter::from_fn(|| rest.nth(1).and_then(|_| code_unit(&mut rest)));
+                char::decode_utf16(std::iter::once(first).chain(second)).next()?.ok()?
+            }
+            itself => itself,
+        })
+    })
+}
+
+/// Orders two quoted names by their characters, and stops at the first difference. A sort may
+/// compare one very long name with all the others, so decoding it would take quadratic time.
+fn compare_names(a: &str, b: &str) -> Ordering {
+    let (bytes_a, bytes_b) = (unquoted(a).as_bytes(), unquoted(b).as_bytes());
+    let same = bytes_a.iter().zip(bytes_b).take_while(|(a, b)| a == b && **a != b'\\').count();
+    #[cfg(test)]
+    READ.set(READ.get() + same);
+    match (bytes_a.get(same), bytes_b.get(same)) {
+        (Some(b'\\'), _) | (_, Some(b'\\')) => characters(a).cmp(characters(b)),
+        // UTF-8 sorts like the characters that it encodes.
+        (next_a, next_b) => next_a.cmp(&next_b),
+    }
 }
 
 /// The [`long_containers`] of both sides of a comparison.
@@ -545,6 +661,25 @@ mod tests {
     }
 
     #[test]
+    fn a_long_name_is_not_read_again_for_each_other_name() {
+        const MEMBERS: usize = 100;
+        let other = text(r#"{"other":0}"#);
+        for (escape, long) in
+            ["", r"\n"].into_iter().flat_map(|it| [it; MEMBERS].into_iter().zip(0..))
+        {
+            // In one of these places, the long name is the sort's first pivot.
+            let member = |at: usize| {
+                let tail = if at == long { "x".repeat(10_000) } else { String::new() };
+                format!(r#""{escape}{:03}{tail}":0"#, at * 37 % MEMBERS)
+            };
+            let object = format!("{{{}}}", (0..MEMBERS).map(member).collect::<Vec<_>>().join(","));
+            READ.set(0);
+            assert!(!other.equals(object.as_bytes()));
+            assert!(READ.get() < 4 * object.len(), "{} bytes for place {long}", READ.get());
+        }
+    }
+
+    #[test]
     fn unacceptable_json_equals_nothing() {
         for bad in [&b""[..], b"{", b"1 1", b"\xff", br#"{"a":1,"a":1}"#] {
             assert!(!text("1").equals(bad) && !text(r#"{"a":1}"#).equals(bad));
@@ -625,7 +760,17 @@ mod tests {
         }
     }
 
+    /// A quoted name, with every kind of escape.
+    const NAME: &str =
+        r#""([abü\u{ffff}😀/]|\\["\\/bfnrt]|\\u(0061|000A|00fc|ffff)|\\ud83d\\uDE0[01]){0,3}""#;
+
     proptest! {
+        #[test]
+        fn names_are_ordered_like_their_decoded_text(a in NAME, b in NAME) {
+            prop_assert_eq!(characters(&a).collect::<String>(), decoded(&a));
+            prop_assert_eq!(compare_names(&a, &b), decoded(&a).cmp(&decoded(&b)));
+        }
+
         #[test]
         fn texts_are_equal_exactly_when_their_trees_are(a in trees(), b in trees()) {
             prop_assert!(equal_texts(&write(&a, false), &write(&a, true)));

@@ -4,17 +4,23 @@
 //! argument, so all nodes, the simulator and the tests reach the same decisions.
 
 pub mod ancestry;
+pub mod causality;
 pub mod condition;
 pub mod duration;
 pub mod json;
 pub mod key;
+pub mod log;
 pub mod member;
 mod network;
 pub mod patch;
+pub mod pem;
 pub mod record;
 mod schema;
 pub mod site;
+pub mod size;
 pub mod status;
+pub mod text;
+pub mod time;
 pub mod timestamp;
 pub mod version;
 

@@ -26,6 +26,8 @@ const HUB_BYTES_MAX: usize = 300;
 const PEER_PORT: u16 = 7947;
 /// The folder with the [`SiteRecord`] of each site.
 pub const SITES: &str = ".kvs/sites";
+/// The folder with the record of each site as each member last wrote it.
+pub const EDITIONS: &str = ".kvs/editions";
 /// The folder with the last record of each site that has lost to a concurrent change.
 pub const UNDONE: &str = ".kvs/undone";
 const LOST: &str = ".kvs/lost/";
@@ -285,6 +287,12 @@ pub fn covers(prefix: &str, path: &str) -> bool {
     prefix.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
 
+/// Whether two prefixes overlap outside `strong/`, where no write is ever unsent.
+pub fn share_local_keys(a: &Prefix, b: &Prefix) -> bool {
+    let overlap = covers(a.as_str(), b.as_str()) || covers(b.as_str(), a.as_str());
+    overlap && !a.is_strong() && !b.is_strong()
+}
+
 fn is_withheld(key: &Key) -> bool {
     WITHHELD.iter().any(|prefix| covers(prefix, key.as_str()))
 }
@@ -368,6 +376,11 @@ impl SiteScope {
     /// Whether the site's clients may read `key`.
     pub fn reads(&self, key: &Key) -> bool {
         self.reads_all(key.as_str()) && !is_withheld(key)
+    }
+
+    /// Whether the site may have unsent writes under `prefix`.
+    pub fn writes_under(&self, prefix: &Prefix) -> bool {
+        self.write.iter().any(|own| share_local_keys(own, prefix))
     }
 
     /// Whether the site's clients may write `key`.

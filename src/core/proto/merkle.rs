@@ -101,20 +101,39 @@ impl<S: Total> MerkleTree<S> {
         leaves.into_iter().flatten().map(|(start, sum)| (&**start, sum)).chain(whole)
     }
 
-    /// Returns the first key in `[from, to)` whose leaf block has a sum that `is_wanted`.
+    /// Returns the first key in `[from, to)` whose leaf block has a sum that `is_wanted`. That must hold
+    /// for a block if it holds for any of its children, so that whole blocks can be skipped.
     pub fn seek<'a>(
         &'a self,
         from: &'a [u8],
         to: Option<&[u8]>,
         is_wanted: impl Fn(&S) -> bool,
     ) -> Option<&'a [u8]> {
+        let may_have = is_wanted(&self.root) && to.is_none_or(|to| from < to);
+        if may_have { Self::seek_in(&self.levels, from, to, &is_wanted) } else { None }
+    }
+
+    fn seek_in<'a>(
+        levels: &'a [Blocks<S>],
+        from: &'a [u8],
+        to: Option<&[u8]>,
+        is_wanted: &impl Fn(&S) -> bool,
+    ) -> Option<&'a [u8]> {
+        let Some((blocks, lower)) = levels.split_last() else { return Some(from) };
         let up_to = (Bound::Unbounded, Bound::Included(from));
-        let own = self.levels.first().and_then(|leaves| leaves.range::<[u8], _>(up_to).next_back());
-        self.leaves(own.map_or(&[][..], |(start, _)| start))
-            .map(|(start, sum)| (start.max(from), sum))
-            .take_while(|(key, _)| to.is_none_or(|to| *key < to))
-            .find(|(_, sum)| is_wanted(sum))
-            .map(|(key, _)| key)
+        let (own, _) = blocks.range::<[u8], _>(up_to).next_back()?;
+        let onward = blocks.range::<[u8], _>((Bound::Included(&**own), Bound::Unbounded));
+        let onward = onward.map(|(start, sum)| (from.max(&**start), sum));
+        let mut rest = onward.take_while(|(start, _)| to.is_none_or(|to| *start < to)).peekable();
+        while let Some((start, sum)) = rest.next() {
+            let end = rest.peek().map(|(next, _)| *next).or(to);
+            if is_wanted(sum)
+                && let Some(found) = Self::seek_in(lower, start, end, is_wanted)
+            {
+                return Some(found);
+            }
+        }
+        None
     }
 
     /// Adds any missing levels up to `level`, each as a single block.
@@ -644,4 +663,34 @@ mod tests {
 
     const GOLDEN: &str = "[ba, 1b, 07, 11, ac, e2, 27, 42] 0 2435952179 \
         29aefcd96e290f1300ae9fc3f86234002afd7d885268a7cbeb60ccad3d876130";
+
+    #[test]
+    fn a_seek_finds_what_a_walk_over_the_leaves_does_and_skips_most_of_them() {
+        let key = ElementKey::new(&[1; 32]);
+        let name = |number: u32| format!("{number:06}").into_bytes();
+        let mut tree = MerkleTree::<Sum>::new(key.clone());
+        for number in 0..50_000 {
+            // A sum of 1,000 stands for a live record.
+            let mut sum = Sum::default();
+            sum.add(&key.element(&name(number), &[0; 32]));
+            sum.count = if [7, 30_000, 30_900].contains(&number) { 1000 } else { 0 };
+            tree.append_block(&name(number), &sum);
+        }
+        let leaves: Vec<_> = tree.leaves(&[]).collect();
+        for (from, to) in [0, 5000, 30_000, 30_500, 40_000].into_iter().flat_map(|from| {
+            [None, Some(from), Some(20_000), Some(30_901)].map(|to| (name(from), to.map(name)))
+        }) {
+            let own = leaves.partition_point(|(start, _)| *start <= &from[..]) - 1;
+            let wanted = leaves[own..].iter().find(|(_, sum)| sum.count > 0);
+            let expected = wanted.map(|(start, _)| (&from[..]).max(*start));
+            let expected = expected.filter(|found| to.as_deref().is_none_or(|to| *found < to));
+            let looks = std::cell::Cell::new(0);
+            let is_wanted = |sum: &Sum| {
+                looks.set(looks.get() + 1);
+                sum.count > 0
+            };
+            assert_eq!(tree.seek(&from, to.as_deref(), is_wanted), expected);
+            assert!(looks.get() < leaves.len() / 4, "{looks:?} of {}", leaves.len());
+        }
+    }
 }

@@ -7,6 +7,7 @@
 //! - [`sketch`]: compact summaries for finding the difference between large sets.
 //! - [`reconcile`]: sync sessions that exchange differing records.
 //! - [`wire`]: the messages between peers.
+//! - [`unit`](mod@unit): the records that a node stores in one commit.
 //! - [`release`]: which protocol two nodes use.
 //! - [`site`]: the join string, and the messages between a site and its hub.
 //! - [`probe`]: how a site finds out whether a hub is there.
@@ -33,4 +34,5 @@ pub mod sketch;
 pub mod system;
 #[cfg(test)]
 mod tests;
+pub mod unit;
 pub mod wire;

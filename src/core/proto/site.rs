@@ -21,8 +21,8 @@ use super::system::TokenId;
 use super::wire;
 use crate::model::site::KeyRange;
 use crate::model::{
-    CaHash, Dot, Header, HubAddress, Key, Member, NodeId, Prefix, Record, SiteNumber, SiteScope,
-    Timestamp,
+    CaHash, Content, Dot, Header, HubAddress, Key, Member, NodeId, Prefix, Record, SiteNumber,
+    SiteScope, Timestamp,
 };
 
 /// The largest frame that a site may send.
@@ -31,10 +31,11 @@ pub const FRAME_BYTES_MAX: usize = 64 << 10;
 /// loses at most one frame of each stream.
 pub const PART_BYTES: usize = 16 << 10;
 
-/// The first protocol in which a site reports its faults.
-pub const HEALTH_PROTOCOL: u32 = 10;
 /// The first protocol that has [`HubMessage::Identify`].
 pub const IDENTIFY_PROTOCOL: u32 = 14;
+/// The first protocol that has [`SiteRequest::Outbox`], and in which members ask each other for
+/// [`Delivery`].
+pub const DELIVERIES_PROTOCOL: u32 = 14;
 /// The most faults that a hub keeps for one site.
 pub const FAULTS_MAX: usize = 8;
 
@@ -152,6 +153,29 @@ pub struct DataDirectory {
     pub created_at: Timestamp,
     /// Set if a repair has lost data, which may have included the terms and the true `created_at`.
     pub has_lost_data: bool,
+    /// Whether a hub has served the directory under an earlier join string.
+    pub has_been_served: bool,
+}
+
+/// What a site says about its writes, at the start and at the end of a session.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OutboxState {
+    /// How many no hub has acknowledged.
+    pub unsent: u64,
+    /// Whether some may have been lost with a disk, and no operator has accepted that yet.
+    pub has_lost_data: bool,
+    /// Whether this data directory will take no more.
+    pub is_final: bool,
+}
+
+/// A member whose context covers `runs` has all of a site's writes from before `until`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delivery {
+    /// A time before a complete session began, by the hub's clock.
+    pub until: Timestamp,
+    /// The site's dots that the hub had seen at the end of that session.
+    #[serde(deserialize_with = "list")]
+    pub runs: Vec<Run>,
 }
 
 /// What each connection tells a site.
@@ -258,15 +282,17 @@ pub enum HubMessage {
     Hubs(#[serde(deserialize_with = "list")] Vec<HubAddress>),
     /// The hub is about to stop. The site should finish its forwarded requests, and find another.
     Stopping,
-    /// See [`SiteRecord::loss_accepted_at`](crate::model::SiteRecord::loss_accepted_at). Needs
-    /// [`HEALTH_PROTOCOL`].
+    /// See [`SiteRecord::loss_accepted_at`](crate::model::SiteRecord::loss_accepted_at).
     AcceptLoss,
-    /// Precedes the welcome if the hub has a part of a value of up to 64 KiB. Since protocol 13, in
-    /// which [`Welcome::progress`] is only for larger values.
+    /// Precedes the welcome if the hub has a part of a value of up to 64 KiB.
+    /// [`Welcome::progress`] is only for larger values.
     MediumProgress(Progress),
     /// Asks a site that has no terms yet for its [`DataDirectory`], before any other message. Needs
     /// [`IDENTIFY_PROTOCOL`].
     Identify,
+    /// Follows the answer to [`Self::Identify`] if the directory replaces one that may have had unsent
+    /// writes.
+    DataLost,
 }
 
 /// A message from the site on the first stream, after its hello.
@@ -298,6 +324,25 @@ impl Offer {
     pub fn size(&self) -> usize {
         let value_bytes = self.body.as_ref().map_or(0, Bytes::len);
         wire::record_bytes(self.key.as_bytes().len(), value_bytes as u64)
+    }
+
+    /// Zeroes the hash of a value that travels with it. On a compressed link, that saves a third of a
+    /// small record. The receiver calls [`Self::restore_hash`], and checks [`hash_offers`].
+    #[must_use]
+    pub fn without_hash(mut self) -> Self {
+        if let (Content::Value { hash, .. }, Some(_)) = (&mut self.header.content, &self.body) {
+            *hash = [0; 32];
+        }
+        self
+    }
+
+    /// Undoes [`Self::without_hash`].
+    pub fn restore_hash(&mut self) {
+        if let (Content::Value { hash, .. }, Some(body)) = (&mut self.header.content, &self.body)
+            && *hash == [0; 32]
+        {
+            *hash = blake3::hash(body).into();
+        }
     }
 
     /// Whether the value, if there is one, matches the header.
@@ -471,8 +516,83 @@ pub enum SiteRequest {
     },
     /// Asks how far the members' timestamps reach, because the site's lie in the future.
     High,
-    /// Says all that is wrong with the site, and gets no response. Needs [`HEALTH_PROTOCOL`].
+    /// Says all that is wrong with the site, and gets no response.
     Health(#[serde(deserialize_with = "list")] Vec<SiteFault>),
+    /// Sends a unit that fits in a frame. This and the later variants need
+    /// [`UNITS_PROTOCOL`](super::unit::UNITS_PROTOCOL).
+    Unit {
+        /// The site's own records, in the order of their dots, and [`Offer::without_hash`].
+        #[serde(deserialize_with = "list")]
+        offers: Vec<Offer>,
+        /// Their [`hash_offers`].
+        hash: [u8; 32],
+        /// Their dots, and those of the writes that they have overwritten.
+        #[serde(deserialize_with = "list")]
+        covered: Vec<Run>,
+        /// Whether it lacks no part of any of its transactions, so that the hub may push it to others.
+        is_whole: bool,
+        /// Whether it is only valid if the hub has stored the previous unit of this stream.
+        follows: bool,
+    },
+    /// Begins a larger unit, which the hub keeps in memory until it is committed.
+    Begin {
+        /// Where the hub keeps it.
+        slot: Slot,
+        /// As in [`Self::Unit`].
+        #[serde(deserialize_with = "list")]
+        covered: Vec<Run>,
+        /// The sum of its records' [sizes](Offer::size).
+        bytes: usize,
+        /// As in [`Self::Unit`].
+        is_whole: bool,
+        /// With a smaller quota, the site would rather send it in pieces.
+        quota_bytes_min: u64,
+    },
+    /// Sends the next records of the unit that this stream has begun, and gets no response. Until the
+    /// commit, a [`Self::Chunk`] belongs to the first of them.
+    Stage(#[serde(deserialize_with = "list")] Vec<Offer>),
+    /// Ends that unit, whose records have this [`hash_offers`].
+    Commit([u8; 32]),
+    /// Asks where the hub's changes have got to.
+    Position,
+    /// Asks what has changed in the share since then.
+    Changes {
+        /// The answer to an earlier request.
+        since: Position,
+        /// Whether to send larger values too, because fetching them has brought newer ones.
+        with_values: bool,
+    },
+    /// Gets no response. Needs [`DELIVERIES_PROTOCOL`].
+    Outbox(OutboxState),
+}
+
+/// Each kind of unit has its own place on the hub, so that they can travel side by side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Slot {
+    /// A part of the ordered queue.
+    Ordered,
+    /// A transaction with up to 64 KiB of values.
+    Medium,
+    /// A larger transaction.
+    Large,
+}
+
+/// A place in the changes of one hub.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Position {
+    /// Positions of different epochs cannot be compared.
+    pub epoch: u64,
+    /// The number of the last change.
+    pub position: u64,
+}
+
+/// Identifies the records of a unit, in order.
+pub fn hash_offers(offers: &[Offer]) -> [u8; 32] {
+    let mut hasher = blake3::Hasher::new();
+    for Offer { key, header, .. } in offers {
+        hasher.update(&header.hash()).update(blake3::hash(key.as_bytes()).as_bytes());
+    }
+    hasher.finalize().into()
 }
 
 /// Something that is wrong with a site, and that its hub cannot see. The hub chooses the words.
@@ -484,7 +604,7 @@ pub enum SiteFault {
     DiskFailing,
     /// Its disk is full, or below its reserve.
     DiskFull,
-    /// A repair has lost records, which may have been unsent.
+    /// A repair or a new disk has lost records, which may have been unsent.
     DataLost,
     /// The follower that wrote this report on this prefix is no longer running.
     FollowerStopped(Prefix, Key),
@@ -528,6 +648,22 @@ pub enum HubResponse {
     /// Answers [`SiteRequest::High`] with a time that no member's record from a site exceeds. Only a
     /// hub that is caught up can tell.
     High(Option<Timestamp>),
+    /// Answers [`SiteRequest::Unit`] and [`SiteRequest::Commit`] once the unit is durable. The runs
+    /// include the dots of the records that are [outdated](PushResult::Outdated).
+    Stored(#[serde(deserialize_with = "list")] Vec<Run>),
+    /// Answers the same requests if the hub has stored nothing, and [`SiteRequest::Begin`] if it has
+    /// no memory for the unit.
+    NotStored(PushResult),
+    /// Answers [`SiteRequest::Begin`] with the last record that the hub has of the unit, and with what
+    /// it has of the next one's value.
+    Begun(Option<Dot>, Progress),
+    /// Answers [`SiteRequest::Begin`] if the site's quota is too small.
+    AboveQuota,
+    /// Answers [`SiteRequest::Position`], and ends the answer to [`SiteRequest::Changes`]. `None`
+    /// means that the hub cannot tell what has changed.
+    Position(Option<Position>),
+    /// A part of the answer to [`SiteRequest::Changes`], which is from one snapshot.
+    Changed(#[serde(deserialize_with = "list")] Vec<Offer>),
 }
 
 #[cfg(test)]

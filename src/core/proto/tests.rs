@@ -7,6 +7,7 @@ use super::element::{ElementKey, Sum};
 use super::quorum::{self, VoterConfig};
 use super::system::SystemSet;
 use super::{site, wire};
+use crate::model::log::Cursor;
 use crate::model::member::KnownMember;
 use crate::model::patch::{Patch, PatchError, PatchOperation};
 use crate::model::{
@@ -18,6 +19,7 @@ fn the_schema_of_the_model_is_pinned() {
     Schema::default()
         .bincode::<Condition>()
         .bincode::<Content>()
+        .bincode::<Cursor>()
         .bincode::<Expected>()
         .bincode::<KnownMember>()
         .bincode::<MemberState>()
@@ -70,6 +72,7 @@ fn the_schema_of_sites_is_pinned() {
         .bincode::<site::SessionEnd>()
         .bincode::<site::SiteMessage>()
         .bincode::<site::SiteRequest>()
+        .bincode::<site::Slot>()
         .check("sites");
 }
 

@@ -8,14 +8,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 
 use super::{CertificateError, validity};
 use crate::clock::Clock;
-use kvs_core::model::Timestamp;
+use crate::input;
 use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE};
+use kvs_core::model::{Timestamp, pem};
 
 /// The crypto provider used for all TLS connections.
 pub fn provider() -> Arc<CryptoProvider> {
@@ -48,9 +48,9 @@ impl CertifiedFiles<'_> {
     /// Fails if the file cannot be read or has no key.
     pub fn private_key(&self) -> Result<PrivateKeyDer<'static>, CertificateError> {
         let make_node = self.creation_advice();
-        let bytes = read_file(self.key, &make_node)?;
-        PrivateKeyDer::from_pem_slice(&bytes).map_err(|_| {
-            let instead = instead_of_key(&bytes);
+        let text = read_file(self.key, &make_node)?;
+        parse_private_key(&text).ok_or_else(|| {
+            let instead = instead_of_key(&text);
             unusable(self.key, format!("contains no usable private key: {instead} {make_node}"))
         })
     }
@@ -154,8 +154,18 @@ pub fn unusable(path: &Path, problem: impl Into<String>) -> CertificateError {
     CertificateError::unusable(path.display().to_string(), problem)
 }
 
-fn read_file(path: &Path, if_missing: &str) -> Result<Vec<u8>, CertificateError> {
-    std::fs::read(path).map_err(|error| {
+/// Returns the first private key in a PEM text.
+pub fn parse_private_key(text: &str) -> Option<PrivateKeyDer<'static>> {
+    pem::blocks(text).ok()?.into_iter().find_map(|block| match block.label.as_str() {
+        "PRIVATE KEY" => Some(PrivateKeyDer::Pkcs8(block.der.into())),
+        "RSA PRIVATE KEY" => Some(PrivateKeyDer::Pkcs1(block.der.into())),
+        "EC PRIVATE KEY" => Some(PrivateKeyDer::Sec1(block.der.into())),
+        _ => None,
+    })
+}
+
+fn read_file(path: &Path, if_missing: &str) -> Result<String, CertificateError> {
+    input::read_text(path).map_err(|error| {
         let advice = advice(&error, if_missing);
         CertificateError(format!("cannot read {}: {error}; {advice}", path.display()))
     })
@@ -170,13 +180,13 @@ pub fn read_certificates(
     advice: &str,
 ) -> Result<Vec<CertificateDer<'static>>, CertificateError> {
     let text = read_file(path, advice)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    let found = pem::decode(&text, "CERTIFICATE");
     let found = found.map_err(|e| unusable(path, format!("is not valid PEM ({e}); {advice}")))?;
     if found.is_empty() {
         let instead = instead_of_certificate(&text);
         return Err(unusable(path, format!("contains no PEM certificate: {instead} {advice}")));
     }
-    Ok(found)
+    Ok(found.into_iter().map(Into::into).collect())
 }
 
 /// Problems found in a node's certificate files.
@@ -233,13 +243,15 @@ fn advice(error: &io::Error, missing: &str) -> String {
              `chown`)"
                 .to_owned()
         }
+        io::ErrorKind::InvalidData => {
+            "if it is in the binary DER format, convert it to PEM with `openssl`".to_owned()
+        }
         _ => "check that the path is a readable file".to_owned(),
     }
 }
 
 /// Describes what a file contains instead of the expected private key.
-pub(super) fn instead_of_key(bytes: &[u8]) -> &'static str {
-    let text = String::from_utf8_lossy(bytes);
+pub(super) fn instead_of_key(text: &str) -> &'static str {
     let begins = |label: &str| text.contains(&format!("-----BEGIN {label}"));
     if begins("ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
         "the key is encrypted with a passphrase, which kvs cannot prompt for; decrypt it with \
@@ -251,28 +263,27 @@ pub(super) fn instead_of_key(bytes: &[u8]) -> &'static str {
     } else if begins("PUBLIC KEY") {
         "it is a public key;"
     } else {
-        describe_other_format(bytes)
+        describe_other_format(text)
     }
 }
 
 /// Describes what a file contains instead of the expected certificate.
-fn instead_of_certificate(bytes: &[u8]) -> &'static str {
-    let text = String::from_utf8_lossy(bytes);
+fn instead_of_certificate(text: &str) -> &'static str {
     if text.contains("-----BEGIN CERTIFICATE REQUEST") {
         "it is a certificate signing request;"
     } else if text.contains("PRIVATE KEY-----") {
         "it is a private key;"
     } else {
-        describe_other_format(bytes)
+        describe_other_format(text)
     }
 }
 
-fn describe_other_format(bytes: &[u8]) -> &'static str {
-    if bytes.trim_ascii().is_empty() {
+fn describe_other_format(text: &str) -> &'static str {
+    if text.trim().is_empty() {
         "the file is empty;"
-    } else if bytes.first() == Some(&0x30) && std::str::from_utf8(bytes).is_err() {
-        "it is in binary DER format; convert it to PEM with `openssl`, or"
-    } else if bytes.windows(10).any(|part| part == b"gossip_key") {
+    } else if pem::blocks(text).is_err() {
+        "its PEM block is damaged or cut short; copy it again, or"
+    } else if text.contains("gossip_key") {
         "it is a cluster's secret file;"
     } else {
         "it is not PEM;"
@@ -285,21 +296,21 @@ mod tests {
 
     #[test]
     fn the_error_names_a_file_of_the_wrong_kind() {
-        for (bytes, words) in [
-            (&b"-----BEGIN ENCRYPTED PRIVATE KEY-----\nx"[..], "openssl pkey"),
-            (b"-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n", "encrypted"),
-            (b"-----BEGIN CERTIFICATE-----", "it is a certificate"),
-            (b"-----BEGIN CERTIFICATE REQUEST-----", "signing request"),
-            (b"-----BEGIN PUBLIC KEY-----", "a public key"),
-            (b" \n", "is empty"),
-            (b"\x30\x82\xff", "DER"),
-            (b"gossip_key = 1", "secret file"),
-            (b"hello", "not PEM"),
+        for (text, words) in [
+            ("-----BEGIN ENCRYPTED PRIVATE KEY-----\nx", "openssl pkey"),
+            ("-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n", "encrypted"),
+            ("-----BEGIN CERTIFICATE-----", "it is a certificate"),
+            ("-----BEGIN CERTIFICATE REQUEST-----", "signing request"),
+            ("-----BEGIN PUBLIC KEY-----", "a public key"),
+            (" \n", "is empty"),
+            ("-----BEGIN PRIVATE KEY-----\nAAAA", "cut short"),
+            ("gossip_key = 1", "secret file"),
+            ("hello", "not PEM"),
         ] {
-            assert!(instead_of_key(bytes).contains(words), "{words}");
+            assert!(instead_of_key(text).contains(words), "{words}");
         }
-        assert!(instead_of_certificate(b"-----BEGIN PRIVATE KEY-----").contains("a private key"));
-        assert!(instead_of_certificate(b"").contains("is empty"));
+        assert!(instead_of_certificate("-----BEGIN PRIVATE KEY-----").contains("a private key"));
+        assert!(instead_of_certificate("").contains("is empty"));
     }
 
     #[test]

@@ -20,11 +20,10 @@ use rcgen::{
 use serde::Serialize;
 use x509_parser::asn1_rs::Tag;
 use x509_parser::extensions::GeneralName;
-use x509_parser::pem::Pem;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::clock::Clock;
-use kvs_core::model::{Member, Timestamp};
+use kvs_core::model::{Member, Timestamp, pem};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Ten years.
@@ -126,15 +125,9 @@ pub fn cross_sign(
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
     params.use_authority_key_identifier_extension = true;
     let signed = params.signed_by(new.issuer.key(), &old.issuer).map_err(generation_error)?;
-    let earlier = certificates(earlier).unwrap_or_default().into_iter().map(|pem| pem.contents);
+    let earlier = certificates(earlier).unwrap_or_default();
     let chain = [signed.der().to_vec(), old.der].into_iter().chain(earlier);
-    Ok(chain.take(2 * FORMER_CAS_MAX).map(|der| encode_pem("CERTIFICATE", der)).collect())
-}
-
-/// Encodes one PEM block (RFC 7468).
-pub fn encode_pem(label: &str, der: Vec<u8>) -> String {
-    let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
-    pem::encode_config(&pem::Pem::new(label, der), config)
+    Ok(chain.take(2 * FORMER_CAS_MAX).map(|der| pem::encode("CERTIFICATE", der)).collect())
 }
 
 /// Copies a subject with its encoding, because verifiers compare the bytes.
@@ -184,14 +177,15 @@ struct Authority {
 /// Finds the CA in `cert_pem` that matches `key_pem`.
 fn authority(clock: &Clock, cert_pem: &str, key_pem: &str) -> Result<Authority, CertificateError> {
     let what = "the CA's key";
-    let key = KeyPair::from_pem(key_pem).map_err(|_| {
-        let instead = files::instead_of_key(key_pem.as_bytes());
+    let key = files::parse_private_key(key_pem).and_then(|der| KeyPair::try_from(&der).ok());
+    let key = key.ok_or_else(|| {
+        let instead = files::instead_of_key(key_pem);
         let problem = format!("is not a private key in PKCS #8 PEM: {instead} use `ca-key.pem`");
         CertificateError::unusable(what, problem)
     })?;
     let public = key.subject_public_key_info();
-    for pem in certificates(cert_pem)? {
-        let certificate = parse(&pem.contents)?;
+    for der in certificates(cert_pem)? {
+        let certificate = parse(&der)?;
         if certificate.public_key().raw != public.as_slice() {
             continue;
         }
@@ -204,12 +198,8 @@ fn authority(clock: &Clock, cert_pem: &str, key_pem: &str) -> Result<Authority, 
             let problem = format!("expired at {}; create a new one (`kvs cert ca`)", end.rfc3339());
             return Err(CertificateError::unusable("the CA's certificate", problem));
         }
-        let issuer = Issuer::from_ca_cert_der(&pem.contents.as_slice().into(), key);
-        return Ok(Authority {
-            issuer: issuer.map_err(generation_error)?,
-            der: pem.contents.clone(),
-            end,
-        });
+        let issuer = Issuer::from_ca_cert_der(&der.as_slice().into(), key);
+        return Ok(Authority { issuer: issuer.map_err(generation_error)?, der, end });
     }
     let problem = "does not match any certificate in the CA file; use the pair from `kvs cert ca`";
     Err(CertificateError::unusable(what, problem))
@@ -326,7 +316,7 @@ pub fn describe(pem: &str) -> Result<Description, CertificateError> {
 /// # Errors
 /// See [`describe`].
 pub fn describe_all(pem: &str) -> Result<Vec<Description>, CertificateError> {
-    certificates(pem)?.iter().map(|pem| describe_der(&pem.contents)).collect()
+    certificates(pem)?.iter().map(|der| describe_der(der)).collect()
 }
 
 fn describe_der(der: &[u8]) -> Result<Description, CertificateError> {
@@ -411,17 +401,10 @@ fn address(bytes: &[u8]) -> Option<String> {
 }
 
 /// Extracts the certificate blocks, failing if there are none.
-fn certificates(pem: &str) -> Result<Vec<Pem>, CertificateError> {
-    let what = "the PEM text";
-    let mut found = Vec::new();
-    for section in Pem::iter_from_buffer(pem.as_bytes()) {
-        let section = section.map_err(|e| {
-            CertificateError::unusable(what, format!("is damaged ({e}); create a new one"))
-        })?;
-        if section.label == "CERTIFICATE" {
-            found.push(section);
-        }
-    }
+fn certificates(text: &str) -> Result<Vec<Vec<u8>>, CertificateError> {
+    let found = pem::decode(text, "CERTIFICATE").map_err(|e| {
+        CertificateError::unusable("the PEM text", format!("is damaged ({e}); copy it again"))
+    })?;
     if found.is_empty() { Err(no_certificate()) } else { Ok(found) }
 }
 

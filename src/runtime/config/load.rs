@@ -13,7 +13,8 @@ use toml::{Table, Value};
 
 use super::validate::depends_on;
 use super::{Config, ConfigError, EffectiveSetting, address};
-use kvs_core::model::duration;
+use crate::input;
+use kvs_core::model::{duration, nearest_name, size};
 
 /// The documented defaults, as printed by `kvs config default`.
 pub const DEFAULT_TOML: &str = include_str!("default.toml");
@@ -46,8 +47,8 @@ const OTHER_VARIABLES: [&str; 9] = [
     "KVS_OVERLAY",
 ];
 
-/// The maximum edit distance at which a variable is reported as a likely typo.
-const TYPO_DISTANCE_MAX: usize = 2;
+/// A typo changes the length of a name by at most this much.
+const TYPO_LENGTH_MAX: usize = 2;
 
 /// A loaded configuration and any problems found in it.
 #[derive(Debug)]
@@ -185,12 +186,15 @@ fn parse(text: &str, source: &str) -> Result<Table, ConfigError> {
         let start = e.span().and_then(|span| text.get(..span.start));
         let line = start.map_or(1, |before| before.matches('\n').count() + 1);
         let message = e.message().replace('\n', ", ");
-        ConfigError::Invalid(format!("{source}, line {line}: {message}; fix the TOML syntax"))
+        // Text that was copied from a web page has these, and they look like spaces.
+        let is_pasted = text.lines().nth(line - 1).is_some_and(|it| it.contains('\u{a0}'));
+        let advice = if is_pasted { "replace its no-break spaces" } else { "fix the TOML syntax" };
+        ConfigError::Invalid(format!("{source}, line {line}: {message}; {advice}"))
     })
 }
 
 pub(super) fn read(path: &Path) -> Result<String, ConfigError> {
-    std::fs::read_to_string(path).map_err(|error| {
+    input::read_text(path).map_err(|error| {
         let advice = "`kvs config default` prints a template";
         ConfigError::Invalid(format!("cannot read {}: {error} ({advice})", path.display()))
     })
@@ -215,7 +219,8 @@ fn env_key(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
 
 /// If `name`, which is no setting, looks like a typo, returns the variable that was probably meant.
 fn suggest_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<String> {
-    if OTHER_VARIABLES.contains(&name) {
+    // Kubernetes sets variables such as `KVS_PEER_PORT` for each service.
+    if OTHER_VARIABLES.contains(&name) || name.contains("_PORT") {
         return None;
     }
     let plain = |text: &str| text.to_ascii_lowercase().replace(['.', '_', '-'], "");
@@ -229,11 +234,12 @@ fn suggest_variable(name: &str, known: &BTreeMap<String, Value>) -> Option<Strin
     let keys = known.keys().map(|key| (plain(key), variable(key)));
     let others = OTHER_VARIABLES.map(|other| (plain(other.trim_start_matches("KVS_")), other));
     let others = others.map(|(text, other)| (text, other.to_owned()));
-    let changes = |text: &str| strsim::osa_distance(text, &given);
-    // Allow fewer edits for short names, or almost anything would match.
-    let close = |text: &str| changes(text) <= TYPO_DISTANCE_MAX.min(text.len() / 3);
-    let all = keys.chain(others).filter(|(text, _)| close(text));
-    all.min_by_key(|(text, _)| changes(text)).map(|(_, variable)| variable)
+    let mut all: BTreeMap<_, _> = keys.chain(others).collect();
+    // Other programs have variables with this prefix too, so a vague likeness is worth no warning.
+    all.retain(|text, _| {
+        text.get(..1) == given.get(..1) && text.len().abs_diff(given.len()) <= TYPO_LENGTH_MAX
+    });
+    all.get(nearest_name(&given, all.keys().map(String::as_str))?).cloned()
 }
 
 /// Parses an environment or command-line value as the type of `default`.
@@ -245,9 +251,7 @@ fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
             _ => Err(format!("`{text}` is not a boolean; use true or false")),
         },
         Value::Integer(_) if key.contains("bytes") => {
-            let advice = "use a whole number of bytes, or add a unit, as in 64MiB or 2GB";
-            let size = parse_size(&unquoted(text)).map(Value::from);
-            size.ok_or_else(|| format!("`{text}` is not a size; {advice}"))
+            size::parse(&unquoted(text)).map(Value::from).map_err(|error| error.to_string())
         }
         Value::Integer(_) => {
             let number = text.replace('_', "").parse::<i64>().map(Value::from);
@@ -267,31 +271,11 @@ fn from_text(key: &str, default: &Value, text: &str) -> Result<Value, String> {
     }
 }
 
-/// Parses a whole number with an optional binary or decimal unit.
-///
-/// `64M` is an error, because Docker and systemd mean MiB by it, and Kubernetes MB. The `bytesize`
-/// crate would silently choose MB.
-pub fn parse_size(text: &str) -> Option<i64> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let factor = match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "kib" => 1 << 10,
-        "mib" => 1 << 20,
-        "gib" => 1 << 30,
-        "tib" => 1 << 40,
-        "pib" => 1 << 50,
-        "kb" => 1_000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        _ => return None,
-    };
-    number.trim_end().replace('_', "").parse::<i64>().ok().filter(|n| *n >= 0)?.checked_mul(factor)
-}
-
 /// Converts a TOML value to the type of `default`. A string is accepted for any type.
 fn from_file(key: &str, default: &Value, value: &Value) -> Result<Value, String> {
-    let is_duration = default.as_str().is_some_and(|text| duration::parse(text).is_ok());
+    // The default gives the type away, unless there is none.
+    let is_duration =
+        key == "backup.every" || default.as_str().is_some_and(|it| duration::parse(it).is_ok());
     match (default, value) {
         (Value::Array(_), _) if is_string_list(value) => Ok(value.clone()),
         _ if default.same_type(value) && !value.is_array() => Ok(value.clone()),
@@ -373,38 +357,35 @@ fn unknown_table(name: &str, known: &BTreeMap<String, Value>, source: &str) -> O
     if is_table(name, known) {
         return None;
     }
-    let alike = |table: &str| strsim::jaro_winkler(table, &name.to_ascii_lowercase());
     let tables = known.keys().filter_map(|key| Some(key.rsplit_once('.')?.0));
-    let nearest = tables.max_by(|a, b| alike(a).total_cmp(&alike(b))).unwrap_or_default();
-    Some(ConfigError::unknown(name, source, &format!("did you mean the table `[{nearest}]`?")))
+    let nearest = nearest_name(&name.to_ascii_lowercase(), tables);
+    let advice = nearest.map(|table| format!("did you mean the table `[{table}]`?"));
+    Some(ConfigError::unknown(name, source, advice))
 }
 
 /// Builds the error for an unknown key, suggesting the closest known one.
 fn unknown_key(key: &str, known: &BTreeMap<String, Value>, source: &str) -> ConfigError {
     let advice = if is_table(key, known) {
-        format!("`{key}` is a table; put its keys under `[{key}]` or use `{key}.KEY`")
+        Some(format!("`{key}` is a table; put its keys under `[{key}]` or use `{key}.KEY`"))
     } else {
-        format!("did you mean {}?", suggest_key(key, known))
+        suggest_key(key, known).map(|keys| format!("did you mean `{keys}`?"))
     };
-    ConfigError::unknown(key, source, &advice)
+    ConfigError::unknown(key, source, advice)
 }
 
-/// Returns the closest known key in backticks. A bare name such as `listen` yields every match.
-fn suggest_key(key: &str, known: &BTreeMap<String, Value>) -> String {
-    let plain = |text: &str| text.to_ascii_lowercase().replace('-', "_");
-    let given = plain(key);
-    let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_owned();
-    let same: Vec<_> = known.keys().filter(|key| last(key) == given).collect();
-    if !same.is_empty() {
-        return same.iter().map(|key| format!("`{key}`")).collect::<Vec<_>>().join(" or ");
+/// Returns the known key that was probably meant. A bare name such as `listen` yields every match.
+fn suggest_key(key: &str, known: &BTreeMap<String, Value>) -> Option<String> {
+    fn last(key: &str) -> &str {
+        key.rsplit('.').next().unwrap_or_default()
     }
-    let alike = |known: &str| {
-        let whole = strsim::normalized_damerau_levenshtein(known, &given);
-        // Also compare the last segment alone, in case the table name is wrong or missing.
-        let end = strsim::normalized_damerau_levenshtein(&last(known), &last(&given));
-        let end_weight = if given.contains('.') { 0.5 } else { 0.9 };
-        whole.max(end * end_weight)
-    };
-    let best = known.keys().max_by(|a, b| alike(a).total_cmp(&alike(b)));
-    format!("`{}`", best.map(String::as_str).unwrap_or_default())
+    let given = key.to_ascii_lowercase().replace('-', "_");
+    let keys = || known.keys().map(String::as_str);
+    let named = |name: &str| keys().filter(|key| last(key) == name).collect::<Vec<_>>();
+    // The name counts for more than its table, which may be wrong or missing.
+    let same = named(last(&given));
+    if given.contains('.') {
+        let nearest = nearest_name(&given, same.iter().copied()).or(same.first().copied());
+        return nearest.or_else(|| nearest_name(&given, keys())).map(str::to_owned);
+    }
+    Some(named(nearest_name(&given, keys().map(last))?).join("` or `"))
 }

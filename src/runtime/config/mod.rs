@@ -20,7 +20,6 @@ use serde::{Deserialize, Deserializer};
 
 pub use address::{TrustedProxies, listen_advice};
 use kvs_core::model::duration;
-pub use load::parse_size;
 pub use load::{DEFAULT_TOML, LoadedConfig};
 
 /// All settings of a node. See `default.toml` for each field's meaning, range and default.
@@ -49,6 +48,7 @@ pub struct Config {
 #[derive(Clone, Debug, Deserialize)]
 pub struct NodeConfig {
     pub name: String,
+    #[serde(deserialize_with = "path")]
     pub data_dir: PathBuf,
 }
 
@@ -62,19 +62,22 @@ pub struct HttpConfig {
     pub trusted_proxies: TrustedProxies,
     #[serde(default)]
     pub tls: HttpsConfig,
-    /// Only `kvs serve --socket` sets this. In the file, it would keep 0.1.0 from starting.
+    /// Only `kvs serve --socket` sets this.
     #[serde(skip)]
     pub socket: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct HttpsConfig {
+    #[serde(default, deserialize_with = "optional_path")]
     pub cert: Option<PathBuf>,
+    #[serde(default, deserialize_with = "optional_path")]
     pub key: Option<PathBuf>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct AuthConfig {
+    #[serde(default, deserialize_with = "optional_path")]
     pub keys_dir: Option<PathBuf>,
     #[serde(deserialize_with = "positive_duration")]
     pub token_lifetime_max: Duration,
@@ -107,6 +110,7 @@ pub struct AuditConfig {
 
 #[derive(Clone, Debug, Deserialize)]
 pub struct BackupConfig {
+    #[serde(default, deserialize_with = "optional_path")]
     pub dir: Option<PathBuf>,
     #[serde(default, deserialize_with = "optional_duration")]
     pub every: Option<Duration>,
@@ -120,6 +124,7 @@ pub struct GossipConfig {
     #[serde(default, deserialize_with = "advertised")]
     pub advertise: Option<SocketAddr>,
     pub seeds: Vec<String>,
+    #[serde(default, deserialize_with = "optional_path")]
     pub key_file: Option<PathBuf>,
     #[serde(deserialize_with = "positive_duration")]
     pub probe_period: Duration,
@@ -133,8 +138,11 @@ pub struct PeerConfig {
     pub listen: SocketAddr,
     #[serde(default, deserialize_with = "advertised")]
     pub advertise: Option<SocketAddr>,
+    #[serde(default, deserialize_with = "optional_path")]
     pub ca: Option<PathBuf>,
+    #[serde(default, deserialize_with = "optional_path")]
     pub cert: Option<PathBuf>,
+    #[serde(default, deserialize_with = "optional_path")]
     pub key: Option<PathBuf>,
 }
 
@@ -231,6 +239,14 @@ fn optional_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Durati
     positive_duration(from).map(Some)
 }
 
+fn path<'de, D: Deserializer<'de>>(from: D) -> Result<PathBuf, D::Error> {
+    crate::input::path(String::deserialize(from)?).map_err(serde::de::Error::custom)
+}
+
+fn optional_path<'de, D: Deserializer<'de>>(from: D) -> Result<Option<PathBuf>, D::Error> {
+    path(from).map(Some)
+}
+
 fn address<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
     let text = String::deserialize(from)?;
     address::resolve(&text).map_err(serde::de::Error::custom)
@@ -254,9 +270,10 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    fn unknown(key: &str, source: &str, advice: &str) -> Self {
+    fn unknown(key: &str, source: &str, advice: Option<String>) -> Self {
+        let advice = advice.map(|it| format!("; {it}")).unwrap_or_default();
         let hint = "`kvs config default` lists all keys";
-        Self::Invalid(format!("unknown key `{key}` in {source}; {advice} ({hint})"))
+        Self::Invalid(format!("unknown key `{key}` in {source}{advice} ({hint})"))
     }
 }
 

@@ -197,7 +197,9 @@ fn the_nearest_key_is_nearest_as_a_whole_path() {
         ("seeds", "did you mean `gossip.seeds`?"),
         ("cas-enabled", "did you mean `cas_enabled`?"),
         ("clustering", "did you mean `clustering_enabled`?"),
+        ("intervall", "did you mean `sync.interval`?"),
         ("http", "`http` is a table"),
+        ("zebra.xyzzy", "(`kvs config default` lists all keys)"),
     ] {
         let error = load("", &[], &[(key, "x")]).unwrap_err();
         assert!(error.contains(advice), "{key}: {error}");
@@ -217,12 +219,14 @@ fn misspelt_variables_produce_warnings() {
         ("KVS_URI", Some("KVS_URL")),
         // Kubernetes sets these for a service named `kvs`.
         ("KVS_PORT", None),
+        ("KVS_PEER_PORT", None),
         ("KVS_SERVICE_HOST", None),
         ("KVS_SERVICE_PORT_HTTP", None),
         ("KVS_PORT_8080_TCP_ADDR", None),
         ("KVS_LOG", None),
         ("KVS_TOKEN_FILE", None),
         ("KVS_TEST_BIN", None),
+        ("KVS_NODE", None),
         ("OTHER_HTTP_LISTEN", None),
     ] {
         let found = load_unchecked("", &[(name, "127.0.0.1:1")], &[]);

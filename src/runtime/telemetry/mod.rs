@@ -101,6 +101,10 @@ metrics! {
     store_collected: Counter,
     /// Dead records dropped for lack of room, although an older write of their key may yet arrive.
     store_held_dropped: Counter,
+    /// Times that this node has sent or stored a backlog in pieces, which can split transactions.
+    backlogs_split: Counter,
+    /// Gaps in logs that a consumer has been told of, and has acknowledged an entry behind.
+    log_gaps: Counter,
     /// Live values removed because a peer had seen them and no longer had them.
     let_go: Counter,
 

@@ -53,8 +53,8 @@ pub struct TokenStats {
     pub seconds_left: i64,
 }
 
-/// Totals over all sites. There can be thousands, so none has a series of its own.
-#[derive(Clone, Copy, Debug)]
+/// Totals over all sites. There can be thousands, so only a few have a series of their own.
+#[derive(Clone, Debug)]
 pub struct SiteStats {
     /// The number of sites.
     pub all: u64,
@@ -68,6 +68,8 @@ pub struct SiteStats {
     pub near_quota: u64,
     /// The unresolved reports of lost writes.
     pub lost_writes: u64,
+    /// The names of those whose writes are furthest behind, and by how much.
+    pub behind: Vec<(String, Duration)>,
 }
 
 /// A snapshot of one peer's state.
@@ -158,8 +160,15 @@ impl NodeStats {
             let help = "1 while the scheduled backup fails or hangs";
             gauge(registry, "backup_overdue", help, f64::from(self.is_backup_overdue));
         }
-        if let Some(SiteStats { all, connected, failing, near_cap, near_quota, lost_writes }) =
-            self.sites
+        if let Some(SiteStats {
+            all,
+            connected,
+            failing,
+            near_cap,
+            near_quota,
+            lost_writes,
+            behind,
+        }) = self.sites.clone()
         {
             gauge(registry, "sites", "Sites in the cluster", number(all));
             gauge(registry, "sites_connected", "Sites connected to this member", number(connected));
@@ -171,6 +180,13 @@ impl NodeStats {
             gauge(registry, "sites_near_quota", help, number(near_quota));
             let help = "Unresolved lost writes of all sites in the cluster";
             gauge(registry, "sites_lost_writes", help, number(lost_writes));
+            let family: Family<[(&str, String); 1], Gauge<f64, AtomicU64>> = Family::default();
+            for (name, age) in behind {
+                family.get_or_create(&[("site", name)]).set(age.as_secs_f64());
+            }
+            let help = "Age of the time up to which a site's writes are complete, for the 20 sites \
+                        that are furthest behind, if that is over an hour";
+            registry.register("site_behind_seconds", help, family);
         }
         if let Some(has_hub) = self.has_hub {
             let help = "1 while this site is connected to a hub";

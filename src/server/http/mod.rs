@@ -10,8 +10,7 @@
 //! `ui` has the page for people, and `consul` a second router for programs written for Consul.
 //! `forward` and `relay` carry a site's requests for strong keys to its hub.
 //!
-//! To add a route, write a handler in `routes`, list it in [`router`], and describe it in
-//! `openapi/endpoints.rs`.
+//! To add a route, write a handler in `routes`, and list and describe it in `openapi/endpoints.rs`.
 
 mod consul;
 mod extract;
@@ -30,17 +29,14 @@ mod ui;
 use std::sync::Arc;
 
 use axum::middleware::from_fn_with_state;
-use axum::routing::{MethodRouter, get, post};
+use axum::routing::{MethodRouter, get};
 use axum::{Extension, Router};
 use tokio::net::{TcpListener, UnixListener};
 use tokio_util::sync::CancellationToken;
 
 pub use forward::serve_sites;
+use openapi::ROUTES;
 pub use openapi::reference;
-use routes::{
-    admin, cas, cluster, copies, history, kv, quorum, range, rollout, sites, superseded, tunnel,
-    txn, watch,
-};
 pub(crate) use server::SURPLUS_MAX;
 pub use server::{Https, check_https_files};
 use server::{Listener, Server};
@@ -49,36 +45,15 @@ use crate::ops::Ops;
 
 /// Returns the whole API as a service.
 pub fn router(ops: Arc<Ops>) -> Router {
-    let mut routes = Router::new()
-        .merge(route_subtree("/kv", get(kv::get).put(kv::put).patch(kv::patch).delete(kv::delete)))
-        .merge(route_subtree("/touch", post(kv::touch)))
-        .merge(route_subtree("/cas", get(kv::get_envelope).post(cas::swap)))
-        .route("/txn", post(txn::txn))
-        .route("/copies", get(copies::wait))
-        .merge(route_subtree("/ls", get(range::list)))
-        .merge(route_subtree("/scan", get(range::scan).delete(range::delete)))
-        .merge(route_subtree("/history", get(history::history)))
-        .merge(route_subtree("/superseded", get(superseded::list).delete(superseded::dismiss)))
-        .merge(route_subtree("/watch", get(watch::watch)))
-        .merge(route_subtree("/rollout", get(rollout::get).post(rollout::heartbeat)))
-        .route("/rollouts", get(rollout::list))
-        .route("/cluster", get(cluster::cluster))
-        .route("/cluster/sync", post(admin::sync))
-        .route("/cluster/mode", get(admin::mode).put(admin::set_mode))
-        .route("/cluster/leave", post(admin::leave))
-        .route("/quorum", get(quorum::status).put(quorum::set))
-        .route("/sites", get(sites::list))
-        .route("/sites/{name}", get(sites::get).put(sites::put).delete(sites::remove))
-        .route("/admissions", get(sites::admissions).post(sites::admit))
-        .route("/admin/backup", get(admin::backups).post(admin::back_up))
-        .route("/access/revocations", get(admin::revocations).post(admin::revoke))
-        .route("/tunnel", get(tunnel::open))
-        .route("/health/live", get(cluster::live))
-        .route("/health/ready", get(cluster::ready))
-        .route("/health/readable", get(cluster::readable))
-        .route("/health/strong", get(cluster::strong))
-        .route("/metrics", get(cluster::metrics))
-        .route("/openapi.json", get(openapi::serve))
+    let described = ROUTES.iter().fold(Router::new(), |router, route| {
+        let handlers = (route.handlers)();
+        if route.base() == route.template {
+            router.route(route.template, handlers)
+        } else {
+            router.merge(route_subtree(route.base(), handlers))
+        }
+    });
+    let mut routes = described
         .merge(route_subtree("/ui", get(ui::file)))
         .nest(consul::BASE, consul::router())
         .method_not_allowed_fallback(fallback::method_not_allowed)

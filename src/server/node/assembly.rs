@@ -14,6 +14,7 @@ use super::gossip_keys::{KeyRotation, SecretFile};
 use super::{NodeError, catch_up, members, tasks};
 use crate::http;
 use crate::ops::{Backups, Consul, Handles, Ops, PublicKeys};
+use kvs_cluster::HubLinks;
 use kvs_cluster::gossip::{Datagrams, Gossip};
 use kvs_cluster::peer::{Dialer, Endpoint, HubDialer, Link};
 use kvs_cluster::quorum::Quorum;
@@ -160,7 +161,9 @@ impl Node {
                 let (authorities, endpoint) =
                     (transport.authorities.clone(), transport.endpoint.clone());
                 let has_departed = has_departed.clone();
-                let channels = MemberChannels { members, syncing, has_departed };
+                let hubs = HubLinks::default();
+                let channels =
+                    MemberChannels { members, syncing, has_departed, hubs: hubs.clone() };
                 start_member(&mut state, &store, &quorum, *transport, channels, &mut tasks);
                 if !was_serving && let Some(wait) = catch_up::start_catch_up(&mut state) {
                     tasks.start("the wait to catch up", |stop| async move {
@@ -172,13 +175,14 @@ impl Node {
                     &mut state,
                     &store,
                     endpoint.as_deref(),
-                    authorities,
+                    (authorities, hubs),
                     forward,
                     &mut tasks,
                 );
             }
             Transport::Site(join, dialer) => {
                 start_site(&mut state, &store, join, dialer, &mut tasks);
+                start_leave_handler(&mut state, &store, &quorum, has_departed.clone(), &mut tasks);
             }
         }
         let ops = Ops::new(state);
@@ -311,6 +315,21 @@ struct MemberChannels {
     members: watch::Sender<Vec<(Member, MemberState)>>,
     syncing: watch::Sender<bool>,
     has_departed: CancellationToken,
+    hubs: HubLinks,
+}
+
+fn start_leave_handler(
+    state: &mut Handles,
+    store: &Store,
+    quorum: &Quorum,
+    has_departed: CancellationToken,
+    tasks: &mut Tasks,
+) {
+    let (leave, requests) = mpsc::channel(1);
+    state.leave = leave;
+    tasks.start("the leave handler", |stop| {
+        tasks::serve_leave(state, store.clone(), quorum.clone(), requests, has_departed, stop)
+    });
 }
 
 /// Starts gossip and replication, and subscribes `state` to their outputs.
@@ -319,7 +338,7 @@ fn start_member(
     store: &Store,
     quorum: &Quorum,
     transport: MemberTransport,
-    MemberChannels { members, syncing, has_departed }: MemberChannels,
+    MemberChannels { members, syncing, has_departed, hubs }: MemberChannels,
     tasks: &mut Tasks,
 ) {
     let MemberTransport { secret, secret_file, connected, .. } = transport;
@@ -350,6 +369,7 @@ fn start_member(
     let replication = Replication {
         store: store.clone(),
         quorum: quorum.clone(),
+        hubs,
         dialer: transport.dialer,
         incoming: transport.incoming,
         found,
@@ -370,10 +390,8 @@ fn start_member(
         is_duplicate: tasks.is_duplicate.clone(),
     };
 
-    let (leave, leave_requests) = mpsc::channel(1);
     state.cluster_id = Some(secret.cluster_id());
     state.sync = sync;
-    state.leave = leave;
     state.retire = retire;
     state.peers = replication.peers.subscribe();
     state.syncing = replication.syncing.subscribe();
@@ -399,9 +417,7 @@ fn start_member(
         voter.drain(within).await;
     });
     tasks.start("the member table", |stop| members::persist(store.clone(), known, stop));
-    tasks.start("the leave handler", |stop| {
-        tasks::serve_leave(state, store.clone(), quorum.clone(), leave_requests, has_departed, stop)
-    });
+    start_leave_handler(state, store, quorum, has_departed, tasks);
     tasks.start("the membership log", |stop| members::log_changes(state, store.clone(), stop));
 }
 
@@ -410,7 +426,7 @@ fn start_hub(
     state: &mut Handles,
     store: &Store,
     endpoint: Option<&Endpoint>,
-    authorities: watch::Receiver<Vec<CaHash>>,
+    (authorities, links): (watch::Receiver<Vec<CaHash>>, HubLinks),
     forwarded: mpsc::Sender<Forwarded>,
     tasks: &mut Tasks,
 ) {
@@ -426,6 +442,7 @@ fn start_hub(
         peers: state.peers.clone(),
         syncing: state.syncing.clone(),
         sync: state.sync.clone(),
+        links,
         authorities,
         forwarded,
     });

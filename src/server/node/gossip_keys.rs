@@ -16,10 +16,10 @@ use kvs_core::model::{NodeId, Timestamp};
 use kvs_core::proto::seal::Keyring;
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::system::{GossipKey, GossipKeys, KeysInUse};
-use kvs_runtime::blocking;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
+use kvs_runtime::{blocking, input};
 use kvs_store::{Store, WriteError};
 
 /// How often to reread the secret file.
@@ -208,7 +208,7 @@ pub fn read_secret(config: &Config) -> Result<Secret, NodeError> {
 pub(super) fn secret_in_file(config: &Config) -> Result<Secret, NodeError> {
     let path = key_file(config);
     let failed = |why| NodeError::Start(format!("gossip.key_file {}: {why}", path.display()));
-    let text = std::fs::read_to_string(path)
+    let text = input::read_text(path)
         .map_err(|error| failed(format!("cannot read it: {error}; {}", secret_advice(&error))))?;
     Secret::parse(&text).map_err(failed)
 }
@@ -229,6 +229,7 @@ fn secret_advice(error: &std::io::Error) -> &'static str {
             "make the file and its directory accessible to the user running kvs (`ls -l`, \
              `chown`); do not create a new file, which would start a separate cluster"
         }
+        std::io::ErrorKind::InvalidData => "or copy the file from another node again",
         _ => "set it to the path of the cluster's secret file",
     }
 }

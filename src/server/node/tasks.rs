@@ -5,7 +5,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ops::{Handles, LeaveRequest};
 use kvs_cluster::quorum::Quorum;
-use kvs_cluster::replication::leave;
+use kvs_cluster::replication::{LeaveError, leave};
 use kvs_store::Store;
 
 /// Handles leave requests one at a time until `stop`. Stops the node when one succeeds.
@@ -20,9 +20,17 @@ pub(super) fn serve_leave(
     let sync = node.sync.clone();
     let clock = node.clock.clone();
     let retire = node.retire.clone();
+    let site = node.site.clone();
     async move {
         while let Some(Some(request)) = stop.run_until_cancelled(requests.recv()).await {
-            let leaving = leave(&store, &quorum, &sync, &clock, request.force);
+            let leaving = async {
+                let Some(site) = &site else {
+                    return leave(&store, &quorum, &sync, &clock, request.force).await;
+                };
+                site.leave().await.or_else(|why| {
+                    if request.force { Ok(()) } else { Err(LeaveError::NotReplicated(why)) }
+                })
+            };
             let Some(done) = stop.run_until_cancelled(leaving).await else {
                 return;
             };

@@ -58,7 +58,8 @@ impl<'a> Backups<'a> {
             // It cannot ask, so none of its groups counts as whole.
             return Groups::Chosen(BTreeMap::new());
         }
-        if !node.store.has_other_voters() {
+        let me = node.store.identity().node;
+        if node.store.votes().view().config.voters.iter().all(|voter| voter.id == me) {
             return Groups::Own;
         }
         if node.store.disk().merge_pause_reason().is_some() {

@@ -58,7 +58,7 @@ impl Ops {
             self.recheck(caller)?;
             copies = counted.unwrap_or_else(|_| self.count_copies(writes));
         }
-        if copies < min { Err(too_few_copies(copies, min)) } else { Ok(copies) }
+        if copies < min { Err(self.too_few_copies(copies, min)) } else { Ok(copies) }
     }
 
     fn check_reachable(&self, min: usize) -> Result<(), Error> {
@@ -76,14 +76,14 @@ impl Ops {
         // A delete that is repeated after a restart finds nothing, so its token names no write. But
         // the first delete may still be only on this disk.
         let runs = match writes.runs() {
-            [] => &self.store().writes_before_start(),
+            [] => &self.store().sessions().writes_before_start().runs().collect::<Vec<_>>(),
             runs => runs,
         };
         let others = if let Some(site) = &self.node.site {
             usize::from(site.is_confirmed_by_hub(runs))
         } else {
             let peers = self.current_peers().into_iter();
-            peers.filter(|peer| self.store().is_confirmed_by(*peer, runs)).count()
+            peers.filter(|peer| self.store().sessions().is_confirmed_by(*peer, runs)).count()
         };
         usize::from(self.has_seen(writes)) + others
     }
@@ -100,12 +100,14 @@ impl Ops {
         }
         latest.into_values().map(|(.., id)| id).collect()
     }
-}
 
-fn too_few_copies(copies: usize, min: usize) -> Error {
-    let detail = format!(
-        "the number of copies is {copies} so far, not {min}. The write stands and keeps replicating, \
-         so do not repeat it; to wait longer, ask the node that accepted it again"
-    );
-    Error::new(Code::TooFewCopies, detail).with(Extra::Copies(copies))
+    fn too_few_copies(&self, copies: usize, min: usize) -> Error {
+        let is_offline = self.node.site.as_ref().is_some_and(|site| !site.status().is_connected);
+        let why = if is_offline { "; this site is offline (not connected to a hub)" } else { "" };
+        let detail = format!(
+            "the number of copies is {copies} so far, not {min}{why}. The write stands and keeps \
+             replicating, so do not repeat it; to wait longer, ask the node that accepted it again"
+        );
+        Error::new(Code::TooFewCopies, detail).with(Extra::Copies(copies))
+    }
 }

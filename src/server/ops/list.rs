@@ -18,7 +18,7 @@ use super::shared::strong::poll_interval;
 use super::shared::waiting::{Poll, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use kvs_client::api::code::Code;
-use kvs_core::model::{Key, Prefix, Tags, json};
+use kvs_core::model::{Key, Prefix, Tags, json, text};
 use kvs_store::feed::Scope;
 use kvs_store::{ChildEntry, ChildPlace, Entry, Page};
 
@@ -87,7 +87,8 @@ pub(crate) struct Scan {
     pub(crate) with_values: bool,
 }
 
-/// A scan that is read one batch at a time.
+/// A scan that is read one batch at a time. Each batch has its own snapshot, because one that lasted
+/// would let a slow client keep replaced values on the disk.
 pub(crate) struct ScanStream {
     ops: Arc<Ops>,
     caller: Caller,
@@ -206,7 +207,9 @@ impl<'a> Lists<'a> {
             let select = move || {
                 found.map(|found| {
                     let values = found.entries.into_values().filter_map(|(_, entry)| entry.body);
-                    values.filter(|value| json::check(value).is_ok()).collect()
+                    // `kvs apply` stores a file's exact bytes, including a byte-order mark.
+                    let texts = values.map(|value| value.slice_ref(text::without_mark(&value)));
+                    texts.filter(|text| json::check_document(text).is_ok()).collect()
                 })
             };
             Ok(memory::compute(bytes, select).await)
@@ -350,27 +353,19 @@ impl<'a> Lists<'a> {
         limit: usize,
         bytes_max: usize,
     ) -> Result<Reserved<Page>, Error> {
-        let mut scan = scan.clone();
-        loop {
-            let (page, permit) = match source {
-                PageSource::Store => self.read_page(&scan, limit, bytes_max).await?,
-                PageSource::Quorum => self.read_quorum_page(&scan, limit).await?,
-                PageSource::Listed(listed) => {
-                    let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
-                    let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
-                    let bytes = page_bytes(page.items.len(), values);
-                    (page, self.ops.memory.responses.permit(self.caller.address, bytes).await?)
-                }
-            };
-            // Values that were deleted during the read are skipped, which may leave none.
-            if page.items.is_empty() && page.next.is_some() {
-                scan.after = page.next;
-                continue;
+        let (page, permit) = match source {
+            PageSource::Store => self.read_page(scan, limit, bytes_max).await?,
+            PageSource::Quorum => self.read_quorum_page(scan, limit).await?,
+            PageSource::Listed(listed) => {
+                let page = listed_page(&listed.entries, scan.after.as_ref(), limit);
+                let values = page.items.iter().map(|(_, entry)| entry.content_bytes()).sum();
+                let bytes = page_bytes(page.items.len(), values);
+                (page, self.ops.memory.responses.permit(self.caller.address, bytes).await?)
             }
-            let sizes = page.items.iter().map(|(_, entry)| entry.content_bytes());
-            let text_bytes = sizes.map(memory::envelope_bytes).sum();
-            return Ok(Reserved::new(page, text_bytes, permit));
-        }
+        };
+        let sizes = page.items.iter().map(|(_, entry)| entry.content_bytes());
+        let text_bytes = sizes.map(memory::envelope_bytes).sum();
+        Ok(Reserved::new(page, text_bytes, permit))
     }
 
     /// Reserves memory, then reads up to `limit` items from the quorum.

@@ -8,6 +8,7 @@
 //! [`Ops`] has the state that all requests share, and the basic operations on keys:
 //! - Reads: `read` (one key), `history` (revisions) and `watch`.
 //! - Writes: `write`, `txn` and `delete` (prefixes). `copies` waits until other nodes have them.
+//! - Logs: `log` appends, reads and acknowledges entries. `complete` tells whether sites have more.
 //! - `health` takes the heartbeats of a site's followers, and checks the site.
 //!
 //! Everything else has a handle of its own, which builds on an `Ops`:
@@ -18,12 +19,14 @@
 
 mod admin;
 mod backup;
+mod complete;
 pub mod consul;
 mod copies;
 mod delete;
 mod health;
 mod history;
 mod list;
+mod log;
 mod read;
 mod restored;
 mod rollout;
@@ -46,6 +49,7 @@ pub use consul::Consul;
 use consul::Rechecks;
 pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
 pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
+pub(crate) use log::LogOptions;
 pub(crate) use read::{Read, ReadConditions, ReadOutcome, ResponseContent};
 pub(crate) use rollout::RolloutReader;
 use shared::access::{AccessControl, WritesInFlight};
@@ -55,7 +59,7 @@ pub use shared::access::{
 };
 pub(crate) use shared::authenticator::Authenticator;
 use shared::commit::SwapQueues;
-pub use shared::commit::{QuorumReader, StoreReader};
+pub(crate) use shared::commit::WriteOptions;
 pub(crate) use shared::error::{Error, Extra, FailedCondition};
 use shared::forwarded::SiteLimits;
 pub use shared::handles::{BackupState, Handles, LeaveRequest};
@@ -68,15 +72,15 @@ pub(crate) use status::{MetricsFormat, NodeStatus};
 pub(crate) use superseded::{LossReport, LostWrites, ReportCursor};
 pub(crate) use txn::check_list_length;
 pub(crate) use watch::{Event, NOWHERE, WatchOptions};
-pub(crate) use write::{Intent, WriteOptions};
+pub(crate) use write::Intent;
 
 use kvs_client::api::code::Code;
 use kvs_core::model::{Member, NodeId};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_store::SiteReports;
 use kvs_store::feed::FeedPosition;
+use kvs_store::{SiteReports, Store};
 
 /// The operations of one node, and the limits that all requests share.
 pub struct Ops {
@@ -89,6 +93,9 @@ pub struct Ops {
     rechecks: Rechecks,
     site_limits: SiteLimits,
     followers: health::Followers,
+    gap_timers: Arc<log::GapTimers>,
+    /// Locked while the sites are checked for a client, which takes time for each.
+    checking_sites: Mutex<()>,
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
     admin_queues: admin::Queues,
@@ -126,6 +133,8 @@ impl Ops {
             swap_queues: SwapQueues::new(clock.clone()),
             rechecks: Rechecks::default(),
             followers: health::Followers::default(),
+            gap_timers: Arc::default(),
+            checking_sites: Mutex::default(),
             site_limits: SiteLimits::new(),
             atomic_delete: Arc::default(),
             admin_queues: admin::Queues::default(),
@@ -184,7 +193,7 @@ impl Ops {
         self.detached.wait().await;
     }
 
-    fn store(&self) -> &StoreReader {
+    fn store(&self) -> &Store {
         &self.node.store
     }
 
@@ -202,7 +211,7 @@ impl Ops {
         if by != Some(Consistency::Quorum) {
             self.node.check_caught_up()?;
         }
-        if let Some(advice) = self.store().foreign_quorum() {
+        if let Some(advice) = self.store().votes().foreign_quorum() {
             return Err(Error::new(Code::Syncing, advice));
         }
         if !*self.node.syncing.borrow() {

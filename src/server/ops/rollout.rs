@@ -8,8 +8,8 @@ use std::ops::ControlFlow;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
-use super::admin::sites::explain;
-use super::{Caller, Error, Ops, Reserved, StoreReader};
+use super::shared::site_errors::explain;
+use super::{Caller, Error, Ops, Reserved};
 use kvs_client::api::code::Code;
 use kvs_client::api::manifest::{
     FILES_MAX, FileList, FollowerReport, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
@@ -18,14 +18,14 @@ use kvs_client::api::manifest::{
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
 use kvs_cluster::site::{Hub, SiteState, SiteView, describe_fault};
-use kvs_core::model::site::covers;
+use kvs_core::model::site::{below, covers};
 use kvs_core::model::{
     Content, Header, Key, NodeId, Prefix, SiteNumber, SiteRecord, SiteScope, Timestamp, quoted,
     shown,
 };
 use kvs_core::proto::site::SiteFault;
-use kvs_store::StorageError;
 use kvs_store::feed::Scope;
+use kvs_store::{StorageError, Store};
 
 /// Leaves room for the manifest, and for keys that it does not list.
 const KEYS_MAX: usize = 2 * FILES_MAX;
@@ -134,7 +134,7 @@ pub(super) fn report_folders(name: &str, id: NodeId, scope: &SiteScope) -> Vec<P
 
 /// Finds a site's latest report on each prefix that it follows.
 fn latest_reports(
-    store: &StoreReader,
+    store: &Store,
     site: &SiteRecord,
 ) -> Result<BTreeMap<Prefix, (Key, FollowerReport)>, StorageError> {
     reports_in(store, &report_folders(&site.name, site.id, &site.scope), site.id, &site.scope)
@@ -142,7 +142,7 @@ fn latest_reports(
 
 /// Finds the latest report on each prefix that the site `id` has written in these folders.
 pub(super) fn reports_in(
-    store: &StoreReader,
+    store: &Store,
     folders: &[Prefix],
     id: NodeId,
     scope: &SiteScope,
@@ -150,7 +150,11 @@ pub(super) fn reports_in(
     let mut found = Vec::new();
     for folder in folders {
         let most = found.len() + FOLLOWED_MAX;
-        for key in store.keys_now(folder, REPORT_KEYS_MAX)? {
+        for key in
+            store
+                .shared_ranges()
+                .find(&below(folder.as_str()), REPORT_KEYS_MAX, |key, _| Some(key))?
+        {
             if found.len() < most && let Ok(prefix) = Prefix::parse(relative(folder, &key))
                 && let Some(header) = store.head_now(&key)?.filter(|it| it.origin == id)
                 && let Some(report) = parse::<FollowerReport>(store, &key, &header, NOTE_BYTES_MAX)?
@@ -166,7 +170,7 @@ pub(super) fn reports_in(
 }
 
 /// Adds the edits and warnings that a site's followers have reported.
-pub(super) fn with_warnings(store: &StoreReader, site: SiteView) -> Result<SiteView, StorageError> {
+pub(super) fn with_warnings(store: &Store, site: SiteView) -> Result<SiteView, StorageError> {
     let reports = latest_reports(store, &site.record)?;
     let keys = |has: fn(&FollowerReport) -> bool| {
         reports.values().filter(|(_, report)| has(report)).map(|(key, _)| key.clone()).collect()
@@ -182,7 +186,7 @@ fn relative<'a>(prefix: &Prefix, key: &'a Key) -> &'a str {
 
 /// Parses the value that `header` describes, unless it is too large, malformed or replaced by now.
 fn parse<T: DeserializeOwned>(
-    store: &StoreReader,
+    store: &Store,
     key: &Key,
     header: &Header,
     bytes_max: u64,
@@ -197,7 +201,7 @@ fn parse<T: DeserializeOwned>(
 /// Compares sorted records with the manifest among them. A header has its value's hash, so no file
 /// is read.
 fn compare_with_manifest(
-    store: &StoreReader,
+    store: &Store,
     prefix: &Prefix,
     found: &[(Key, Header)],
 ) -> Result<Rollout, StorageError> {
@@ -219,7 +223,7 @@ fn compare_with_manifest(
             files.extend(parse::<FileList>(store, key, header, room)?.unwrap_or_default());
             room = room.saturating_sub(header.content.size());
         }
-        is_consistent = (1..=FILES_MAX).contains(&files.len()) && list_hash(&files) == hash;
+        is_consistent = files.len() <= FILES_MAX && list_hash(&files) == hash;
         // Messages repeat these, and any client of a site may have chosen them.
         let is_from_site = SiteNumber::of_node(header.origin).is_some();
         let [label, author] =
@@ -262,7 +266,7 @@ fn compare_with_manifest(
 }
 
 fn site_progress(
-    store: &StoreReader,
+    store: &Store,
     caller: &Caller,
     prefix: &Prefix,
     manifest: Uuid,
@@ -288,7 +292,7 @@ fn site_progress(
     let has_reported = latest.as_ref().is_some_and(|(_, report)| report.manifest == manifest);
     let (state, reason) = match latest {
         _ if stopped.is_some() && (has_reported || site.state == SiteState::Connected) => {
-            ("failed", stopped.map(|fault| describe_fault(&record.name, fault)))
+            ("failed", stopped.map(|fault| describe_fault(&record.name, fault, None)))
         }
         Some((key, report)) if has_reported => match report.error {
             None if site.state == SiteState::Connected => {
@@ -329,7 +333,7 @@ fn site_progress(
             (waiting, Some(why))
         }
     };
-    // A site takes a few seconds longer to withdraw a fault than to send the report that ends it.
+    // A site withdraws a fault a moment after it has sent the report that ends it.
     let mut site = site.clone();
     if let Some(faults) = site.faults.as_mut().filter(|_| state == "running") {
         faults.retain(|it| !matches!(it, SiteFault::FollowerFailed(of, _) if of == prefix));
@@ -348,7 +352,7 @@ fn site_progress(
 fn explain_missing_report(site: &SiteView, has_reported: bool) -> String {
     // The other problems can name keys that the caller may not know of.
     if let Some(fault) = site.faults.iter().flatten().find(|it| it.is_of_disk()) {
-        return describe_fault(&site.record.name, fault);
+        return describe_fault(&site.record.name, fault, site.complete_until);
     }
     let why = match site.state {
         _ if site.error.is_some() => "it has an error, which `kvs site list` shows",

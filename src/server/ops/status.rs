@@ -14,7 +14,7 @@ use super::shared::handles::Handles;
 use super::shared::strong::NO_VOTERS_HERE;
 use kvs_client::api::code::Code;
 use kvs_client::api::{self, Cluster, Health, Node, Replication, Unready};
-use kvs_cluster::site::{self, Site, Uplink};
+use kvs_cluster::site::{self, Site, SiteState, SiteView, Uplink};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::status::{QuorumStatus, StorageRoom};
 use kvs_core::model::{Member, MemberState, NodeId, Prefix, Timestamp, quoted};
@@ -22,6 +22,10 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::{NodeStats, PeerStats, SiteStats, TokenStats};
 use kvs_store::backup::BackupError;
 use kvs_store::{NodeMode, NotReady, ReadyFor, StorageFault};
+
+/// A site gets a series of its own if its writes are this far behind, and it is among the worst.
+const BEHIND_MIN: Duration = Duration::from_secs(3600);
+const BEHIND_SITES_MAX: usize = 20;
 
 /// The damage itself would name keys to any token.
 const UNREPAIRED: &str = "some keys cannot be read until this node reaches a peer; see its log";
@@ -49,7 +53,7 @@ impl<'a> NodeStatus<'a> {
         let mut cluster = status(&self.ops.node).await;
         if caller.may_read_metrics() {
             cluster.node.tokens = self.ops.access.tokens();
-            cluster.node.member.lost_writes = self.ops.store().count_some_lost_writes().await;
+            cluster.node.member.lost_writes = self.ops.store().reports().count_capped().await.ok();
             let peers = self.ops.node.peers.borrow();
             for member in &mut cluster.members {
                 let peer = peers.get(&NodeId::from_u128(member.id.as_u128()));
@@ -184,7 +188,21 @@ impl<'a> NodeStatus<'a> {
     async fn site_stats(self) -> Option<SiteStats> {
         let hub = self.ops.node.hub.as_ref()?;
         let views = hub.sites().await.ok()?;
+        let (now, me) = (self.ops.clock().now(), &self.ops.node.me.name);
+        // A site's own hub has the current time, and speaks for it.
+        let is_elsewhere =
+            |view: &SiteView| view.state == SiteState::Connected && view.hub.as_ref() != Some(me);
+        let writers = views.iter().filter(|view| {
+            view.record.scope.writes_under(&Prefix::all()) && view.state != SiteState::Never
+        });
+        let mut behind: Vec<_> = (writers.filter(|view| !is_elsewhere(view)))
+            .filter_map(|view| Some((view.record.name.clone(), now.since(view.complete_until?))))
+            .filter(|(_, age)| *age > BEHIND_MIN)
+            .collect();
+        behind.sort_by_key(|(_, age)| std::cmp::Reverse(*age));
+        behind.truncate(BEHIND_SITES_MAX);
         Some(SiteStats {
+            behind,
             all: views.len() as u64,
             connected: hub.counts().1 as u64,
             failing: views.iter().filter(|view| view.health() == site::Health::Failing).count()
@@ -250,7 +268,7 @@ async fn status(node: &Handles) -> Cluster {
         }
         let since = node.since.borrow().get(&member.id).copied().unwrap_or(now);
         let body = member_body(member, member_state, since, peers.get(&member.id));
-        api::MemberBody { unseen: store.unseen(member.id), ..body }
+        api::MemberBody { unseen: store.sessions().unseen(member.id), ..body }
     };
     let others: Vec<_> = members.iter().filter(|(member, _)| member.id != me.id).cloned().collect();
     let has_data = node.check_readiness(ReadyFor::FullCopy).is_ok();
@@ -262,7 +280,7 @@ async fn status(node: &Handles) -> Cluster {
         keys: counts.keys,
         tombstones: counts.tombstones,
         converged: if has_data { converged(&others, &peers, fingerprint) } else { Some(false) },
-        unreplicated: store.unreplicated(others.iter().map(|(member, _)| member.id)),
+        unreplicated: store.sessions().unreplicated(others.iter().map(|(member, _)| member.id)),
         site: None,
     };
     match &node.site {
@@ -280,9 +298,9 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
         member.gossip.clear();
         member.peer.clear();
     }
-    let scope = node.store.served_scope();
+    let scope = node.store.site().served_scope();
     let texts = |prefixes: &[Prefix]| prefixes.iter().map(|it| it.as_str().to_owned()).collect();
-    let unsent = node.store.unsent();
+    let unsent = node.store.site().unsent();
     Cluster {
         converged: Some(uplink.is_connected && uplink.is_up_to_date && unsent == 0),
         unreplicated: Some(unsent),
@@ -306,7 +324,7 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
 fn clock_error(node: &Handles) -> Option<String> {
     let uplink = node.site.as_ref().map(Site::status).filter(|uplink| uplink.has_wrong_clock);
     let advice = "this site's clock disagrees with its hub's; correct it (check NTP)";
-    node.store.clock_error().or(uplink.map(|_| advice.to_owned()))
+    node.store.clocks().error().or(uplink.map(|_| advice.to_owned()))
 }
 
 /// Returns the members sorted by name, adding this node if gossip does not list it yet.
@@ -352,7 +370,8 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
     let syncing = *node.syncing.borrow();
     let clock_error = clock_error(node);
     // A wrong clock says nothing about the timestamps.
-    let high_ahead = if clock_error.is_none() { node.store.high_ahead() } else { None };
+    let high_ahead =
+        if clock_error.is_none() { node.store.clocks().high_water_lead() } else { None };
     let stalled = node.store.disk().is_backup_stalled().then(|| BackupError::Stalled.to_string());
     Node {
         member,

@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use super::list::ITEMS_MAX;
 use super::shared::access::Caller;
-use super::shared::commit::{Dismiss, StoreReader};
+use super::shared::commit::Dismiss;
 use super::shared::error::Error;
 use super::shared::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
 use super::{Intent, Ops, WriteOptions};
@@ -15,7 +15,7 @@ use kvs_cluster::site::Hub;
 use kvs_core::model::site::SiteNumber;
 use kvs_core::model::{Key, Prefix};
 use kvs_store::feed::FeedPosition;
-use kvs_store::{SiteReports, StorageError, Superseded};
+use kvs_store::{SiteReports, StorageError, Store, Superseded};
 
 /// How far a client has read this node's own reports, and those of the sites.
 #[derive(Clone, Copy)]
@@ -85,7 +85,8 @@ impl<'a> LostWrites<'a> {
         let own = self
             .ops
             .store()
-            .lost_writes(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
+            .reports()
+            .page(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
             .await?;
         let mut page = ReportPage {
             items: own
@@ -124,7 +125,7 @@ impl<'a> LostWrites<'a> {
                 }
                 page.next.sites = Some(at);
                 page.truncated |= index.has_more(found.site);
-                let Some(writes) = store.site_report(found)? else { continue };
+                let Some(writes) = found.load(store)? else { continue };
                 let may_write =
                     hub.record(found.site).is_some_and(|it| it.scope.writes(&writes.key));
                 // A strong write cannot lose a merge.
@@ -167,14 +168,12 @@ impl<'a> LostWrites<'a> {
 
     async fn with_site_reports<T: Send + 'static>(
         self,
-        read: impl FnOnce(&StoreReader, &SiteReports) -> Result<T, StorageError> + Send + 'static,
+        read: impl FnOnce(&Store, &SiteReports) -> Result<T, StorageError> + Send + 'static,
     ) -> Result<T, StorageError> {
         let mut index = Arc::clone(&self.ops.site_reports).lock_owned().await;
         self.ops
             .store()
-            .blocking(move |store| {
-                store.update_site_reports(&mut index).and_then(|()| read(store, &index))
-            })
+            .blocking(move |store| index.update(store).and_then(|()| read(store, &index)))
             .await
     }
 }

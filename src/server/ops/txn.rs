@@ -5,25 +5,19 @@ use std::sync::Arc;
 
 use super::shared::access::Caller;
 use super::shared::budget::Permit;
-use super::shared::commit::{AnsweredTxn, WAITING_CONTENT_BYTES};
+use super::shared::commit::{
+    AnsweredTxn, CommittedTxn, WAITING_CONTENT_BYTES, WriteOptions, returns_values,
+};
 use super::shared::error::Error;
 use super::shared::memory::Reserved;
 use super::shared::seen::Seen;
 use super::shared::waiting::check_wait;
-use super::write::{Intent, WriteOptions};
+use super::write::Intent;
 use super::{Consistency, Ops};
 use kvs_client::api::code::Code;
 use kvs_core::model::Key;
 use kvs_runtime::config::LimitsConfig;
-use kvs_store::{Change, Operation, OperationResult, Txn, WriteError};
-
-pub(crate) struct CommittedTxn {
-    /// The indexes of the compares that failed. If there are none, `success` ran.
-    pub(crate) failed: Vec<u32>,
-    /// The key and result of each operation that ran.
-    pub(crate) results: Vec<(Key, OperationResult)>,
-    pub(crate) seen: Seen,
-}
+use kvs_store::{Operation, Txn, WriteError};
 
 impl Ops {
     /// Runs a transaction, and returns once it is durable. `txn.content_bytes_max` is ignored.
@@ -101,6 +95,10 @@ impl Ops {
         check_list_length(name, operations.len(), &self.config().limits)?;
         let mut written = BTreeMap::new();
         for (index, operation) in operations.iter().enumerate() {
+            if let Operation::Append(folder, change) = operation {
+                self.check_value_size(folder, change)
+                    .map_err(|error| error.at(format!("{name}[{index}].append")))?;
+            }
             let Operation::Write(key, change) = operation else { continue };
             self.check_value_size(key, change)
                 .map_err(|error| error.at(format!("{name}[{index}].put")))?;
@@ -130,9 +128,4 @@ pub(crate) fn check_list_length(
 
 fn is_conditional(txn: &Txn) -> bool {
     !txn.compare.is_empty() || txn.success.iter().any(Operation::has_test)
-}
-
-pub(super) fn returns_values(txn: &Txn) -> bool {
-    let mut operations = txn.success.iter().chain(&txn.failure);
-    operations.any(|it| matches!(it, Operation::Get(_) | Operation::Write(_, Change::Patch(_))))
 }

@@ -351,7 +351,7 @@ impl Watch {
     async fn load_report(&self, number: u64) -> Option<Superseded> {
         let store = self.ops.store();
         let before = FeedPosition { position: number.saturating_sub(1), ..store.feed().position() };
-        let page = store.lost_writes(&Prefix::all(), Some(before), 1, SHOWN_BYTES_MAX).await;
+        let page = store.reports().page(&Prefix::all(), Some(before), 1, SHOWN_BYTES_MAX).await;
         let page = page.inspect_err(log_unreadable).ok()?;
         if page.next.position == number { page.items.into_iter().next() } else { None }
     }

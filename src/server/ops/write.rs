@@ -1,13 +1,11 @@
 //! Writing one key, and the checks that reject a write before it reaches [`Ops::commit`].
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::Ops;
 use super::shared::access::{Caller, Right};
-use super::shared::commit::{LocalWrite, StrongWrite};
+use super::shared::commit::{LocalWrite, StrongWrite, WriteOptions};
 use super::shared::error::Error;
-use super::shared::memory::BodyPermit;
 use super::shared::strong::{Consistency, redact_keys};
 use super::shared::waiting::check_wait;
 use kvs_cluster::quorum::QuorumError;
@@ -25,18 +23,6 @@ pub(crate) enum Intent<'a> {
     Swap(&'a Key),
     Txn,
     DeleteRange(&'a Prefix),
-}
-
-#[derive(Default)]
-pub(crate) struct WriteOptions {
-    /// How long to wait for the conditions to hold.
-    pub(crate) wait: Option<Duration>,
-    /// Whether to queue behind other clients that swap the key.
-    pub(crate) queue: bool,
-    /// Whether an earlier attempt may have reached some node.
-    pub(crate) is_retry: bool,
-    /// The memory of the request body, which is in use until the write is done.
-    pub(crate) body: BodyPermit,
 }
 
 impl Ops {

@@ -9,6 +9,7 @@ pub(crate) mod clocks;
 pub(crate) mod disk;
 pub mod feed;
 mod holds;
+pub(crate) mod log;
 mod maintenance;
 mod members;
 pub(crate) mod read;

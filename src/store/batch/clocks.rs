@@ -33,6 +33,8 @@ pub(crate) struct Stamp {
     pub dot: Dot,
     pub uuid: Uuid,
     pub flags: LocalFlags,
+    /// Whether the write has to be shown together with others. A single write cannot be torn.
+    pub has_siblings: bool,
 }
 
 impl Stamp {
@@ -47,7 +49,7 @@ impl Stamp {
         let old = current.map(|stored| &stored.header);
         let replaced = old.map(|old| old.version.timestamp);
         let timestamp = self.rules.next_timestamp(self.write_time, replaced, self.high_water);
-        Header {
+        let mut header = Header {
             version: Version { timestamp, origin_joined_at: joined_at, uuid: self.uuid },
             dot: self.dot,
             origin: node,
@@ -55,7 +57,11 @@ impl Stamp {
             ancestry: Ancestry::after(old, self.dot),
             expires_at,
             content,
+        };
+        if self.has_siblings {
+            header.flag_in_txn();
         }
+        header
     }
 
     pub(crate) fn draft(&self, header: Header, value: NewValue) -> Draft {
@@ -222,6 +228,7 @@ impl WriteBatch<'_> {
             uuid: uuid.unwrap_or_else(|| self.shared.clock.uuid()),
             dot: self.next_dot(),
             flags: LocalFlags { named: uuid.is_some(), in_txn, ..LocalFlags::default() },
+            has_siblings: false,
         }
     }
 }

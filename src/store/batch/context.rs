@@ -146,6 +146,20 @@ impl WriteBatch<'_> {
         self.has_room_for_run(Run(dot, dot), site_runs_max(&self.shared.settings, &self.context))
     }
 
+    /// Like [`Self::has_room_for`], for the net effect of many writes.
+    pub(crate) fn has_room_for_all(&self, dots: &CausalContext) -> bool {
+        let cap = site_runs_max(&self.shared.settings, &self.context);
+        let sites: BTreeSet<_> =
+            dots.runs().filter_map(|it| SiteNumber::of_actor(it.0.actor)).collect();
+        sites.into_iter().all(|site| {
+            let known = self.context.runs_of(site).chain(self.pending.seen.runs_of(site));
+            let mut runs: CausalContext = known.collect();
+            let runs_max = cap.max(runs.len());
+            runs.extend(dots.runs_of(site));
+            runs.len() <= runs_max
+        })
+    }
+
     pub(crate) fn has_room_for_run(&self, run: Run, cap: usize) -> bool {
         let Some(site) = SiteNumber::of_actor(run.0.actor) else { return true };
         let parts = [&*self.context, &self.pending.seen];

@@ -10,6 +10,7 @@ mod restamp;
 mod site_time;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -75,6 +76,8 @@ pub(crate) struct Pending {
     /// The internal records that have yet to be written or deleted for reports.
     pub shared_reports: Vec<(Key, Option<bytes::Bytes>)>,
     pub feed: Vec<FeedEntry>,
+    /// The parts of `feed` that are units.
+    pub units: Vec<Range<usize>>,
     pub feed_blocks: Vec<FeedBlock>,
     pub feed_log: Log,
     pub spans: SpanChanges,

@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::WriteBatch;
+use super::{Pending, WriteBatch};
 use crate::engine::{Family, StorageError};
-use crate::format::records::{blob_key, drop_value};
 use crate::format::stored::value_name;
+use crate::format::values::{blob_key, drop_value};
 use crate::format::{
     Body, Cause, Draft, LocalFlags, NewValue, Stored, Touched, expiry, history, missing_value,
 };
@@ -118,6 +118,15 @@ impl WriteBatch<'_> {
         self.put(key, draft, Cause::Client);
     }
 
+    /// Says that the changes in the feed from the index `start` on lack no part of a transaction, so
+    /// that they may be pushed to a node whatever it has.
+    pub(crate) fn end_unit(&mut self, start: usize) {
+        let Pending { feed, units, .. } = &mut self.pending;
+        if feed.iter().skip(start).any(|entry| entry.is_write() && entry.header.is_in_txn()) {
+            units.push(start..feed.len());
+        }
+    }
+
     /// Replaces the record of `key` and announces the change.
     pub(crate) fn put(&mut self, key: &Key, Draft { header, value, flags }: Draft, cause: Cause) {
         let old = self.slot(key).now.clone();
@@ -129,8 +138,10 @@ impl WriteBatch<'_> {
         // skip.
         let replaced = if matches!(value, NewValue::Restamped) { None } else { old.as_ref() };
         let is_touch = matches!(value, NewValue::Touched);
-        let is_pushed =
-            cause == Cause::Client && !flags.unconfirmed && self.shared.settings.is_small(&header);
+        // A hub cannot push a later version in place of one from a transaction.
+        let is_pushed = (cause == Cause::Client || header.is_in_txn())
+            && !flags.unconfirmed
+            && self.shared.settings.is_small(&header);
         let pushed = match &value {
             _ if !is_pushed => None,
             // Copy, or the feed would keep the entire request buffer alive.

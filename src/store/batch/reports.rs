@@ -11,7 +11,8 @@ use crate::format::{Cause, LostWrite, Stored, StoredReport, codec, log};
 use crate::shared::Shared;
 use crate::state::CachedMeta;
 use crate::types::Causal;
-use kvs_core::model::ancestry::Causality;
+use kvs_core::model::causality::Causality;
+use kvs_core::model::log::EntryId;
 use kvs_core::model::site::{SITES, UNDONE};
 use kvs_core::model::{Header, Key, Record, SiteNumber};
 use kvs_core::proto::wire;
@@ -27,6 +28,13 @@ impl WriteBatch<'_> {
     ) {
         if key.is_internal() {
             return self.save_undone_settings(key, lost, winner);
+        }
+        // Two members have acknowledged the same entry.
+        if lost.is_dead()
+            && winner.is_some_and(|it| !it.is_live(self.now))
+            && EntryId::parse(key).is_some()
+        {
+            return;
         }
         let value = match self.value(key, lost) {
             Ok(value) => value,

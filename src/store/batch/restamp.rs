@@ -63,7 +63,7 @@ impl WriteBatch<'_> {
     pub(crate) fn assign_new_dot(&mut self, key: &Key, old: &Stored) {
         let mut stamp = self.stamp(Some(old.header.version.uuid), false);
         stamp.flags = LocalFlags { expired: false, ..old.flags };
-        let header = Header { dot: stamp.dot, origin: stamp.identity.node, ..old.header.clone() };
+        let header = Header { origin: stamp.identity.node, ..old.header.with_dot(stamp.dot) };
         self.put_local(key, stamp.draft(header, NewValue::Restamped), "restamp");
         self.pending.forgotten.insert(old.header.dot);
     }

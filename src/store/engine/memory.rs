@@ -12,7 +12,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::RwLock;
 
-use super::{Changes, Engine, Family, Fill, ScanVisitor, StorageError, require_wait};
+use super::{
+    Changes, Engine, Family, Fill, RecordVisitor, ScanVisitor, StorageError, require_wait,
+    scan_unchanging,
+};
 
 type Entries = BTreeMap<(Family, Vec<u8>), Bytes>;
 
@@ -51,6 +54,15 @@ impl Engine for Memory {
             }
         }
         Ok(())
+    }
+
+    fn scan_with_values(
+        &self,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: &mut RecordVisitor<'_>,
+    ) -> Result<(), StorageError> {
+        scan_unchanging(&Self { entries: self.entries().into() }, from, to, visit)
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {

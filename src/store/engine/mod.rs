@@ -225,6 +225,23 @@ pub enum ScanStep {
     Stop,
 }
 
+/// [`Engine::scan_with_values`] for an engine that does not change meanwhile.
+fn scan_unchanging(
+    engine: &(impl Engine + ?Sized),
+    from: &[u8],
+    to: Option<&[u8]>,
+    visit: &mut RecordVisitor<'_>,
+) -> Result<(), StorageError> {
+    let values = |at: &[u8]| engine.get(Family::Values, at);
+    let mut step = ScanStep::Next;
+    engine.scan(Family::Records, from, to, &mut |key, record| {
+        if !matches!(&step, ScanStep::Seek(sought) if key < sought.as_slice()) {
+            step = visit(key, record, &values);
+        }
+        if step == ScanStep::Stop { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    })
+}
+
 /// A transactional, ordered key-value engine.
 pub trait Engine: Send + Sync + 'static {
     /// Reads one entry.
@@ -246,7 +263,8 @@ pub trait Engine: Send + Sync + 'static {
     ) -> Result<(), StorageError>;
 
     /// Like [`Self::scan`] of the records, for a visitor that also looks up entries of
-    /// [`Family::Values`]. By default, one that has been dropped since the scan began is not found.
+    /// [`Family::Values`] in the same snapshot. The default only suits an engine that cannot change
+    /// during a scan.
     ///
     /// # Errors
     /// Fails on a storage error.
@@ -256,14 +274,7 @@ pub trait Engine: Send + Sync + 'static {
         to: Option<&[u8]>,
         visit: &mut RecordVisitor<'_>,
     ) -> Result<(), StorageError> {
-        let values = |at: &[u8]| self.get(Family::Values, at);
-        let mut step = ScanStep::Next;
-        self.scan(Family::Records, from, to, &mut |key, record| {
-            if !matches!(&step, ScanStep::Seek(sought) if key < sought.as_slice()) {
-                step = visit(key, record, &values);
-            }
-            if step == ScanStep::Stop { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
-        })
+        scan_unchanging(self, from, to, visit)
     }
 
     /// Checks that the disk answers reads, which a cache could hide. Damage to one file does not

@@ -12,21 +12,13 @@ pub enum OpenError {
     /// The engine failed, or an entry is damaged.
     #[error(transparent)]
     Storage(#[from] StorageError),
-    /// The directory is in a format from before the first release.
+    /// The database is in a format that this version of kvs does not know.
     #[error(
-        "{} was written by an older version of kvs; to migrate it, run `kvs export > data.ndjson` \
-         against that version, start this one with an empty directory, and run `kvs import \
-         data.ndjson`",
+        "{} was written by a version of kvs with another disk format, and has not been touched; \
+         run that version again, or restore a backup from before the upgrade",
         .0.display()
     )]
-    OlderFormat(PathBuf),
-    /// The directory has been upgraded beyond this version of kvs.
-    #[error(
-        "{} was written by a newer version of kvs, and has not been touched; run that version \
-         again, or restore a backup from before the upgrade",
-        .0.display()
-    )]
-    NewerFormat(PathBuf),
+    OtherFormat(PathBuf),
     /// The directory is a site's, and this node is none.
     #[error(
         "the data directory belongs to a site; start it with --join, or use an empty node.data_dir"

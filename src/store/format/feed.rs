@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -40,7 +41,7 @@ pub enum Cause {
     },
 }
 
-/// One committed change to a record. `body`, `is_touch` and `replaced` are not stored, so they are
+/// One committed change to a record. The fields from `body` on are not stored, so they are
 /// only set on entries that come from the ring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeedEntry {
@@ -52,18 +53,26 @@ pub struct FeedEntry {
     pub header: Header,
     /// Why the record changed.
     pub cause: Cause,
-    /// The value, for small local writes. Read other values from the store.
+    /// The value, for small writes that are local or in a transaction. Read other values from the store.
     pub body: Option<Bytes>,
     /// Whether the value is known to be the same as in the previous version.
     pub is_touch: bool,
     /// The write that this one replaced.
     pub replaced: Option<Dot>,
+    /// Set on the first write of a unit, which has all the writes of each of its transactions.
+    pub rest_of_unit: Option<Box<[Arc<Self>]>>,
 }
 
 impl FeedEntry {
     /// Creates an entry from its stored fields.
     pub fn new(position: u64, key: Key, header: Header, cause: Cause) -> Self {
-        Self { position, key, header, cause, body: None, is_touch: false, replaced: None }
+        let (body, replaced, rest_of_unit) = (None, None, None);
+        Self { position, key, header, cause, body, is_touch: false, replaced, rest_of_unit }
+    }
+
+    /// Whether a new record was stored.
+    pub fn is_write(&self) -> bool {
+        matches!(self.cause, Cause::Client | Cause::Peer)
     }
 }
 

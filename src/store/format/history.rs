@@ -10,8 +10,8 @@ use bytes::Bytes;
 
 use super::check::{HARMLESS, Verifier};
 use super::overlay::Overlay;
-use super::records;
 use super::stored::{Revisions, Stored};
+use super::values::drop_value;
 use crate::engine::{Engine, Family, StorageError};
 use kvs_core::model::Key;
 
@@ -35,7 +35,7 @@ pub(crate) fn push_revision(
     let depth = u8::try_from(depth).unwrap_or(u8::MAX);
     let mut ring = resize_history(overlay, key, old.revisions, depth);
     if depth == 0 {
-        records::drop_value(overlay, key, old);
+        drop_value(overlay, key, old);
         return ring;
     }
     if ring.count == depth {
@@ -99,7 +99,7 @@ fn forget_oldest(overlay: &mut Overlay<'_>, key: &Key, ring: &mut Revisions) {
         && let Some(raw) = overlay.get_or_fail(Family::History, &revision_key(key, *ring, number))
     {
         match Stored::decode_for(key.as_bytes(), &raw) {
-            Ok(stored) => records::drop_value(overlay, key, &stored),
+            Ok(stored) => drop_value(overlay, key, &stored),
             // Leaking a large value is better than making the key unwritable.
             Err(error) => tracing::error!(%error, number, "dropping a damaged revision"),
         }

@@ -34,7 +34,8 @@ pub(crate) const BOOTSTRAPPED: &str = "filled";
 pub(crate) const MUST_SYNC: &str = "must_sync";
 /// The terms that a site was last given.
 pub const GRANT: &str = "grant";
-/// Present if a repair has lost records. Only a site reads it, and adds the date of its next terms.
+/// Present if a repair or a new disk has lost records. Only a site reads it, and adds the date of its
+/// next terms.
 pub(crate) const DATA_LOST: &str = "data_lost";
 /// On a site, the lifetimes that it has set after this time are by a clock that may have missed
 /// the last downtime.
@@ -48,8 +49,14 @@ pub(crate) const MACHINE_WAS_RIGHT: &str = "machine_was_right";
 pub(crate) const UNWIPED: &str = "unwiped";
 /// The date of the terms for which [`UNWIPED`] holds. It falls behind during a rollback.
 pub(crate) const UNWIPED_TERMS: &str = "unwiped_terms";
+/// On a site, how often it has tried to send its backlog in one unit, and when it first did.
+pub(crate) const UPLOAD_ATTEMPTS: &str = "upload_attempts";
+/// The same for the times that the hub has had no room for it.
+pub(crate) const FIT_ATTEMPTS: &str = "fit_attempts";
+/// The same for the backlog from its hub.
+pub(crate) const DOWNLOAD_ATTEMPTS: &str = "download_attempts";
 /// The seed of the quorum's generation in which some member has met a copy of a voter, and the
-/// voter's name. Releases before 0.5.0 ignore it.
+/// voter's name.
 pub(crate) const COPIED_VOTER: &str = "copied_voter";
 pub(crate) const SYSTEM: &str = "system";
 pub(crate) const MODE: &str = "mode";
@@ -136,6 +143,9 @@ pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     check.meta::<Duration>(MACHINE_AHEAD);
     check.meta::<bool>(MACHINE_WAS_RIGHT);
     check.meta::<u64>(UNWIPED);
+    for attempts in [UPLOAD_ATTEMPTS, FIT_ATTEMPTS, DOWNLOAD_ATTEMPTS] {
+        check.meta::<(u32, Timestamp)>(attempts);
+    }
     check.meta::<Timestamp>(UNWIPED_TERMS);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
         check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);

@@ -33,6 +33,7 @@ pub(crate) mod records;
 pub(crate) mod reports;
 pub(crate) mod requests;
 pub(crate) mod stored;
+pub(crate) mod values;
 pub(crate) mod votes;
 
 use std::ops::ControlFlow;

@@ -13,22 +13,12 @@ use bytes::Bytes;
 use super::check::{HARMLESS, REPAIR, Verifier};
 use super::commits::CommitMarker;
 use super::context::Totals;
-use super::overlay::Overlay;
-use super::stored::{Body, LocalFlags, Stored, Summary, ValueName, matches_content};
+use super::stored::{Body, LocalFlags, Stored, Summary, matches_content};
+use super::values::{blob_key, owner_of};
 use super::{checked_key, context, expiry, history, missing_value, scan_while, stored};
 use crate::engine::{Engine, Family, StorageError};
 use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::merkle::Sum;
-
-/// Returns the key of a large value. NUL is a safe separator because keys cannot contain it.
-pub fn blob_key(key: &Key, name: &ValueName) -> Vec<u8> {
-    [key.as_bytes(), &[0], name].concat()
-}
-
-/// Returns the key that a [`blob_key`] was made from.
-pub(crate) fn owner_of(blob_key: &[u8]) -> &[u8] {
-    blob_key.split(|byte| *byte == 0).next().unwrap_or_default()
-}
 
 /// A record that has been accepted but not yet stored.
 pub(crate) struct Draft {
@@ -44,13 +34,6 @@ pub(crate) enum NewValue {
     Touched,
     /// Keep the current value; this is the same write with a corrected dot or timestamp.
     Restamped,
-}
-
-pub(crate) fn drop_value(overlay: &mut Overlay<'_>, key: &Key, stored: &Stored) {
-    if let Body::Apart(name) = &stored.body {
-        overlay.value_bytes.1 += stored.header.content.size();
-        overlay.delete(Family::Values, &blob_key(key, name));
-    }
 }
 
 /// Whether there is a record with a value, even an expired one.

@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 
 use crate::engine::{Engine, Family, StorageError, or_damage};
 use crate::format::commits::commit_meta;
+use crate::format::values::{blob_key, owner_of};
 use crate::format::{
     Body, CommitMarker, Overlay, Revisions, Stored, Totals, Verifier, context, expiry, history,
     meta, records, reports, requests, scan_while, votes,
@@ -338,7 +339,7 @@ impl<'a> NewDatabase<'a> {
         ranges.extend(damage.values.iter().map(|key| damage::key_range(key.as_bytes())));
         if !damage.is_empty()
             && let Some(salvaged) =
-                source.salvaged(&|blob| ranges.contains(&records::owner_of(blob).to_vec()))?
+                source.salvaged(&|blob| ranges.contains(&owner_of(blob).to_vec()))?
         {
             self.commit_chunk()?;
             let mut again = Damage::default();
@@ -406,7 +407,7 @@ impl<'a> NewDatabase<'a> {
     fn put(&mut self, family: Family, at: &[u8], key: &Key, stored: &Stored, value: Bytes) {
         self.overlay.set(family, at.to_vec(), Some(stored.encode()));
         if let Body::Apart(name) = &stored.body {
-            self.overlay.set(Family::Values, records::blob_key(key, name), Some(value));
+            self.overlay.set(Family::Values, blob_key(key, name), Some(value));
         }
     }
 

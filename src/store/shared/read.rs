@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::Shared;
 use crate::engine::{Family, ScanStep, StorageError, ValueLookup, require_wait};
-use crate::format::records::blob_key;
+use crate::format::values::blob_key;
 use crate::format::{Body, KeyBounds, Stored, checked_key, missing_value};
 use crate::state::{ChangedKeys, tree};
 use kvs_core::model::{Key, Timestamp};
@@ -108,6 +108,25 @@ impl Shared {
 
     /// Returns the value of `stored`, or `None` if it has since been dropped.
     pub(crate) fn value(&self, key: &Key, stored: &Stored) -> Result<Option<Bytes>, StorageError> {
+        self.value_among(key, stored, &|at| self.engine.get(Family::Values, at))
+    }
+
+    /// Returns the value of a record that a scan has found, from the `values` of its snapshot.
+    pub(crate) fn scanned_value(
+        &self,
+        key: &Key,
+        stored: &Stored,
+        values: &ValueLookup<'_>,
+    ) -> Result<Bytes, StorageError> {
+        self.value_among(key, stored, values)?.ok_or_else(|| missing_value(key))
+    }
+
+    fn value_among(
+        &self,
+        key: &Key,
+        stored: &Stored,
+        values: &ValueLookup<'_>,
+    ) -> Result<Option<Bytes>, StorageError> {
         match &stored.body {
             Body::Inline(body) => Ok(Some(body.clone())),
             Body::Apart(name) => {
@@ -118,8 +137,7 @@ impl Shared {
                 } else if let Some(cached) = self.recent.value(key, content) {
                     return Ok(Some(cached));
                 }
-                let read = || self.engine.get(Family::Values, &blob_key(key, name));
-                self.large_reads.run(content.size(), read)
+                self.large_reads.run(content.size(), || values(&blob_key(key, name)))
             }
         }
     }
@@ -142,18 +160,23 @@ impl Shared {
         end: Option<&[u8]>,
         from: &[u8],
         now: Timestamp,
-        visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
+        mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
     ) -> Result<(), StorageError> {
-        self.visit_live_with((from, end), now, None, visit)
+        self.visit_live_with((from, end), now, None, |key, stored, _| {
+            Ok(if visit(key, stored).is_break() { ScanStep::Stop } else { ScanStep::Next })
+        })
     }
 
-    /// Like [`Self::visit_live`]. With `values`, it makes all small values inline.
+    /// Like [`Self::visit_live`], for a visitor that seeks or calls [`Self::scanned_value`]. With
+    /// `values`, it makes all small values inline.
+    ///
+    /// A page must come from one call, or it could show half of a transaction.
     pub(crate) fn visit_live_with(
         &self,
         (from, end): KeyBounds<'_>,
         now: Timestamp,
         values: Option<Caching>,
-        mut visit: impl FnMut(Key, Stored) -> ControlFlow<()>,
+        mut visit: impl FnMut(Key, Stored, &ValueLookup<'_>) -> Result<ScanStep, StorageError>,
     ) -> Result<(), StorageError> {
         let changed = self.scans.lock().register();
         // The Merkle tree counts a value as dead until the sweep notices that the clock has gone
@@ -189,7 +212,7 @@ impl Shared {
             if let Some(caching) = values {
                 self.inline_small(&key, &mut stored, lookup, caching)?;
             }
-            Ok(if visit(key, stored).is_break() { ScanStep::Stop } else { ScanStep::Next })
+            visit(key, stored, lookup)
         })
     }
 

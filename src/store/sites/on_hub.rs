@@ -3,6 +3,7 @@
 //! The site may be stolen. So the member accepts only the site's own records inside the site scope,
 //! believes only the site's own dots, and never removes anything because the site lacks it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use crate::batch::WriteBatch;
@@ -11,7 +12,8 @@ use crate::engine::StorageError;
 use crate::format::Cause;
 use crate::format::records::has_value;
 use crate::state::quota;
-use kvs_core::model::{Content, Share, Timestamp};
+use kvs_core::model::{Content, Header, Share, Timestamp};
+use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::site::{Offer, PushResult};
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
@@ -21,7 +23,7 @@ const VALUE_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const LEEWAY: Duration = Duration::from_secs(1);
 const LEEWAY_EVERY: Duration = Duration::from_secs(10);
 /// Once a commit has this much, no more values are copied for records that came without one.
-const COPIED_BYTES_MAX: usize = 1 << 20;
+const COPIED_BYTES_MAX: u64 = 1 << 20;
 
 /// Fails unless records may be exchanged with a site. Unlike a member's clock, the site's is not
 /// remembered, so it has no say in anything else.
@@ -57,60 +59,120 @@ pub(crate) fn site_timestamp_max(batch: &mut WriteBatch<'_>) -> Timestamp {
     high_water.max(batch.now.plus(drift))
 }
 
-pub(crate) fn merge_offer(
-    batch: &mut WriteBatch<'_>,
-    share: &Share,
-    quota_bytes: u64,
-    latest: Timestamp,
-    Offer { key, header, body }: Offer,
-) -> Result<PushResult, StorageError> {
-    let is_oversized = header.content.size() > VALUE_BYTES_MAX && !key.is_internal();
-    if !share.may_push(&key, &header) || is_oversized {
-        return Ok(PushResult::Refused);
+/// The dots of the records that are [outdated](PushResult::Outdated), or why nothing was stored.
+pub type UnitResult = Result<CausalContext, PushResult>;
+
+/// Records of a site that are stored in one commit.
+#[derive(Debug)]
+pub struct SiteUnit {
+    /// They must be [sound](Offer::is_intact).
+    pub offers: Vec<Offer>,
+    /// Their dots, and those of the writes that they have overwritten on the site.
+    pub covers: CausalContext,
+    /// Whether the site says that they lack no part of any of their transactions.
+    pub is_whole: bool,
+}
+
+impl From<Offer> for SiteUnit {
+    fn from(offer: Offer) -> Self {
+        let dot = offer.header.dot;
+        Self { offers: vec![offer], covers: Run(dot, dot).into(), is_whole: false }
     }
-    let postponed = |why: &str| Ok(PushResult::Postponed(why.to_owned()));
-    if header.version.timestamp > latest {
+}
+
+/// Merges all of a unit or none of it.
+pub(crate) fn merge_unit(
+    batch: &mut WriteBatch<'_>,
+    (share, quota_bytes): (&Share, u64),
+    latest: Timestamp,
+    SiteUnit { offers, ref covers, is_whole }: SiteUnit,
+) -> Result<UnitResult, StorageError> {
+    if !is_allowed(share, &offers, covers) {
+        return Ok(Err(PushResult::Refused));
+    }
+    let postponed = |why: &str| Ok(Err(PushResult::Postponed(why.to_owned())));
+    if offers.iter().any(|it| it.header.version.timestamp > latest) {
         return postponed("they are dated in the future; check the site's clock");
     }
-    if !batch.has_room_for(header.dot) {
-        return Ok(PushResult::AtCap);
+    if !batch.has_room_for_all(covers) {
+        return Ok(Err(PushResult::AtCap));
     }
-    let current = batch.current(&key)?;
-    let ours = current.as_ref().map(|current| &current.header);
-    let dot = header.dot;
-    let is_discarded = batch.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
-    if is_discarded || !header.beats(ours) {
-        // The site's write is gone for good, so the winner must never be restamped to before it.
-        if !is_discarded && header.version.timestamp > batch.totals().high_water {
-            batch.totals().raise_high_water(header.version.timestamp);
-            batch.pending.stores_totals = true;
+    let (mut winners, mut losers) = (Vec::new(), Vec::new());
+    for offer in offers {
+        let current = batch.current(&offer.key)?;
+        let ours = current.as_ref().map(|current| &current.header);
+        let dot = offer.header.dot;
+        let is_discarded = batch.has_seen(dot) && ours.is_none_or(|ours| ours.dot != dot);
+        if is_discarded || !offer.header.beats(ours) {
+            losers.push((ours == Some(&offer.header), is_discarded, offer.header));
+        } else {
+            winners.push((offer, current));
         }
-        batch.mark_seen(dot);
-        return Ok(if ours == Some(&header) { PushResult::Held } else { PushResult::Outdated });
     }
-    let is_tombstone = header.content == Content::Tombstone;
-    let is_touch = ours.is_some_and(|it| it.origin == header.origin && header.is_touch_of(it));
-    if !(is_touch || (is_tombstone && has_value(current.as_deref()))) {
+    let writes = winners.iter().filter_map(|(Offer { key, header, .. }, current)| {
+        let is_touched = |it: &Header| it.origin == header.origin && header.is_touch_of(it);
+        let is_touch = current.as_ref().is_some_and(|it| is_touched(&it.header));
+        let deletes = header.content == Content::Tombstone && has_value(current.as_deref());
+        (!is_touch).then(|| (key, current.as_deref(), (!deletes).then(|| header.content.size())))
+    });
+    if writes.clone().any(|(.., size)| size.is_some()) {
         if batch.shared.require_space().is_err() {
             return postponed("the hub's disk is full");
         }
-        let write = (&key, current.as_deref(), header.content.size());
         let usage = quota::usage(&mut batch.overlay, share.number())?;
-        if let Err(why) = usage.check_writes(share.number(), quota_bytes, [write]) {
+        if let Err(why) = usage.check_writes(share.number(), quota_bytes, writes) {
             return postponed(&why.to_string());
         }
     }
-    // One small frame could otherwise have a large value copied hundreds of times.
-    let needs_copy = body.is_none() && !ours.is_some_and(|it| header.is_touch_of(it));
-    if needs_copy && batch.overlay.bytes > COPIED_BYTES_MAX {
-        return Ok(PushResult::Lacking);
+    let (mut writes, mut copied) = (Vec::new(), batch.overlay.bytes as u64);
+    for (Offer { key, header, body }, current) in winners {
+        // One small frame could otherwise have a large value copied hundreds of times.
+        if body.is_none() && !current.as_ref().is_some_and(|it| header.is_touch_of(&it.header)) {
+            if copied > COPIED_BYTES_MAX {
+                return Ok(Err(PushResult::Lacking));
+            }
+            copied = copied.saturating_add(header.content.size());
+        }
+        let Some(value) = batch.value_for(&key, current.as_deref(), &header, body)? else {
+            return Ok(Err(PushResult::Lacking));
+        };
+        writes.push((key, current, header, value));
     }
-    let Some(value) = batch.value_for(&key, current.as_deref(), &header, body)? else {
-        return Ok(PushResult::Lacking);
-    };
-    batch.audit(if is_tombstone { "delete" } else { "put" }, &key, header.version);
-    let causal = ours.and_then(|ours| batch.conflict(ours, &header, false));
-    batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
-    batch.mark_seen(dot);
-    Ok(PushResult::Held)
+
+    let start = batch.pending.feed.len();
+    for (key, current, header, value) in writes {
+        let kind = if header.content == Content::Tombstone { "delete" } else { "put" };
+        batch.audit(kind, &key, header.version);
+        let causal = current.as_ref().and_then(|it| batch.conflict(&it.header, &header, false));
+        batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
+    }
+    // Otherwise another node would need what this one already had, along with the others.
+    if is_whole && losers.is_empty() {
+        batch.end_unit(start);
+    }
+    let mut outdated = CausalContext::default();
+    for (is_held, is_discarded, Header { version, dot, .. }) in losers {
+        // The site's write is gone for good, so the winner must never be restamped to before it.
+        if !is_discarded && version.timestamp > batch.totals().high_water {
+            batch.totals().raise_high_water(version.timestamp);
+            batch.pending.stores_totals = true;
+        }
+        if !is_held {
+            outdated.insert(dot);
+        }
+    }
+    let news = covers.without(&batch.context);
+    batch.pending.seen.unite(&news);
+    Ok(Ok(outdated))
+}
+
+fn is_allowed(share: &Share, offers: &[Offer], covers: &CausalContext) -> bool {
+    let mut keys = BTreeSet::new();
+    // Otherwise a thief could make the members discard any write.
+    covers.runs().all(|Run(first, last)| share.owns(first.actor) && share.owns(last.actor))
+        && offers.iter().all(|Offer { key, header, .. }| {
+            let is_oversized = header.content.size() > VALUE_BYTES_MAX && !key.is_internal();
+            let is_covered = covers.contains(header.dot);
+            share.may_push(key, header) && !is_oversized && is_covered && keys.insert(key)
+        })
 }

@@ -12,9 +12,10 @@ use std::ops::ControlFlow;
 use crate::batch::WriteBatch;
 use crate::engine::StorageError;
 use crate::format::records::visit_headers;
-use crate::format::{Cause, Stored, meta};
+use crate::format::{Cause, NewValue, Stored, meta};
 use crate::shared::Shared;
 use crate::types::Causal;
+use crate::write::merge::{Txns, must_defer};
 use kvs_core::model::{Content, Key, Share, SiteScope};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, HeldRecord, Removal};
@@ -32,6 +33,8 @@ pub struct HubMergeResult {
     pub kept: Vec<HeldRecord>,
     /// Whether something was left out because the disk is low.
     pub is_full: bool,
+    /// What has to wait for the rest of its transaction. Each record has its value.
+    pub deferred: Vec<Difference>,
 }
 
 /// Tells watchers of the values that a change of scope hides or shows again. Writes that the hub
@@ -67,6 +70,7 @@ pub(crate) fn merge_from_hub(
     batch: &mut WriteBatch<'_>,
     share: &Share,
     Difference { key, goes, held }: Difference,
+    txns: Txns,
     result: &mut HubMergeResult,
 ) -> Result<(), StorageError> {
     let current = batch.current(&key)?;
@@ -82,6 +86,8 @@ pub(crate) fn merge_from_hub(
     let is_beaten = theirs.is_some_and(|theirs| theirs.beats(ours));
     if removal.is_none() && !is_beaten {
         match ours {
+            // The outbox has it.
+            Some(ours) if is_unsent && share.may_push(&key, ours) => {}
             Some(ours) if share.may_push(&key, ours) => result.newer.push(key),
             Some(ours) if share.owns(ours.dot.actor) => result.waiting = Some(key),
             _ => result.kept.extend(ours.map(|ours| HeldRecord::of(key, ours))),
@@ -89,7 +95,8 @@ pub(crate) fn merge_from_hub(
         return Ok(());
     }
     let has_value = theirs.is_some_and(|theirs| theirs.content != Content::Tombstone);
-    if has_value && batch.shared.require_space().is_err() {
+    let is_low = batch.shared.require_space().is_err();
+    if has_value && is_low {
         result.is_full = true;
         return Ok(());
     }
@@ -115,7 +122,7 @@ pub(crate) fn merge_from_hub(
         None => (is_live && is_unsent).then_some(Causal::Unknown),
     };
     // Nothing else limits a site's reports.
-    if causal.is_some() && batch.shared.require_space().is_err() {
+    if causal.is_some() && is_low {
         result.is_full = true;
         return Ok(());
     }
@@ -124,11 +131,23 @@ pub(crate) fn merge_from_hub(
             result.lacking.push((key, header.content.size()));
             return Ok(());
         };
+        if must_defer(batch, &header, txns, is_low) {
+            let body = match (value, &current) {
+                (NewValue::Bytes(body), _) => Some(body),
+                (_, old) => old.as_ref().map(|old| batch.value(&key, old)).transpose()?,
+            };
+            result.deferred.push(Difference { key, goes, held: Some((header, body)) });
+            return Ok(());
+        }
         batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Peer);
         // This hub needs no claim of it, and one that is behind may lack the successor.
         if let Some(ours) = ours.filter(|_| is_unsent && removal == Some(Removal::Seen)) {
             batch.pending.forgotten.insert(ours.dot);
         }
+    } else if txns == Txns::Defer && is_live && !is_low && !key.is_internal() {
+        // The delete may have been a part of a transaction.
+        result.deferred.push(Difference { key, goes, held: None });
+        return Ok(());
     } else if let Some(current) = &current {
         drop_record(batch, &key, current, causal);
     }

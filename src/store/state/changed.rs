@@ -51,6 +51,11 @@ impl RunningScans {
 }
 
 impl ChangedKeys {
+    /// The keys of each commit so far.
+    pub(crate) fn commits(&self) -> Vec<Arc<[Key]>> {
+        self.0.lock().clone()
+    }
+
     /// Returns the first changed key that is not before `from`.
     pub(crate) fn first_from(&self, from: &[u8]) -> Option<Key> {
         self.0.lock().iter().filter_map(|keys| first_from(keys, from)).min().cloned()

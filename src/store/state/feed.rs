@@ -148,10 +148,23 @@ impl FeedState {
         self.window.lock()
     }
 
-    pub(crate) fn broadcast(&self, entries: Vec<FeedEntry>) {
-        for entry in entries {
-            // Sending only fails if there are no subscribers.
-            let _ = self.ring.send(Arc::new(entry));
+    /// Sends the changes of one commit to the ring. `units` are ranges of `entries`, in order.
+    pub(crate) fn broadcast(&self, entries: Vec<FeedEntry>, units: &[Range<usize>]) {
+        let mut units = units.iter().peekable();
+        let mut entries = entries.into_iter().enumerate();
+        while let Some((at, mut entry)) = entries.next() {
+            let mut rest = Vec::new();
+            if entry.is_write()
+                && let Some(unit) = units.next_if(|unit| unit.contains(&at))
+            {
+                rest.extend(entries.by_ref().take(unit.end - at - 1).map(|(_, it)| Arc::new(it)));
+                entry.rest_of_unit =
+                    Some(rest.iter().filter(|it| it.is_write()).cloned().collect());
+            }
+            for entry in std::iter::once(Arc::new(entry)).chain(rest) {
+                // Sending only fails if there are no subscribers.
+                let _ = self.ring.send(entry);
+            }
         }
     }
 }

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use rangemap::RangeMap;
 
+use kvs_core::model::log::EntryId;
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Key, Timestamp};
 
@@ -42,6 +43,12 @@ impl Holds {
     /// No record that died before this time is held.
     pub(crate) fn earliest(&self) -> Timestamp {
         self.earliest
+    }
+
+    /// Whether a record is held even when room is short. An entry of a log is written only once, so
+    /// without its tombstone, an absent node at worst reports it as lost.
+    pub(crate) fn needs(&self, key: &Key, at: Timestamp) -> bool {
+        self.contains(key, at) && EntryId::parse(key).is_none()
     }
 
     /// Whether a record of `key` that died `at` that time is held.

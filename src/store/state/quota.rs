@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::sites::SitesState;
 use crate::engine::StorageError;
 use crate::format::{Charge, Overlay, Stored, history};
+use kvs_core::model::log::EntryId;
 use kvs_core::model::{Content, Header, Key, SiteNumber};
 use kvs_core::proto::wire::record_bytes;
 
@@ -79,22 +80,27 @@ impl Usage {
         }
     }
 
-    /// Checks writes of a `site`, each given by its key, the current record and the size of the new
-    /// value. Writes that add nothing always fit, even if the quota has been lowered.
+    /// Checks the net effect of writes of a `site`, each given by its key, the current record and the
+    /// size of the new value. `None` deletes a value. Writes that add nothing always fit, even if the
+    /// quota has been lowered.
     pub(crate) fn check_writes<'a>(
         self,
         site: SiteNumber,
         quota: u64,
-        writes: impl IntoIterator<Item = (&'a Key, Option<&'a Stored>, u64)>,
+        writes: impl IntoIterator<Item = (&'a Key, Option<&'a Stored>, Option<u64>)>,
     ) -> Result<(), OverQuota> {
         let mut after = self;
         for (key, old, size) in writes {
+            let charge = record_bytes(key.as_bytes().len(), size.unwrap_or_default()) as u64;
             if let Some(old) = old.filter(|old| old.payer() == Some(site)) {
                 after.change(key, old, u64::saturating_sub);
+                after.dead += if size.is_none() { charge } else { 0 };
             }
-            after.live = after.live.saturating_add(record_bytes(key.as_bytes().len(), size) as u64);
+            after.live = after.live.saturating_add(size.map_or(0, |_| charge));
         }
-        if after.live <= self.live { Ok(()) } else { after.check(quota) }
+        let total = |usage: Self| usage.live.saturating_add(usage.dead);
+        let adds_nothing = after.live <= self.live && total(after) <= total(self);
+        if adds_nothing { Ok(()) } else { after.check(quota) }
     }
 }
 
@@ -115,7 +121,9 @@ pub(crate) fn charge(
     }
     let Some(new) = new.filter(|_| sites.scope.is_none()) else { return Ok(()) };
     // A site can make members write for it: they expire its strong keys, and free its locks.
-    let keeps_payer = key.is_strong() || new.header.content == Content::Tombstone;
+    // An entry's tombstone is free, because a consumer sets the pace of those.
+    let is_delete = new.header.content == Content::Tombstone && EntryId::parse(key).is_none();
+    let keeps_payer = key.is_strong() || is_delete;
     let previous = old.and_then(Stored::payer).filter(|_| keeps_payer);
     let Some(payer) = SiteNumber::of_node(new.header.origin).or(previous) else {
         return Ok(());

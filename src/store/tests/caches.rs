@@ -186,8 +186,9 @@ async fn a_hub_reads_nothing_for_an_offer_outside_the_scope() {
     let share = Share::new(NodeId::from_u128(2), SiteScope::new(Vec::new(), Vec::new()).unwrap());
     let offer = Offer { key: key("secret"), header: foreign(START, 2, None).header, body: None };
     let site_clock = (store.shared.now(), store.shared.clock.instant());
-    let results = store.hub().merge_from_site(share.into(), 1 << 20, site_clock, vec![offer]).await;
-    assert!(matches!(results.unwrap()[..], [PushResult::Refused]));
+    let units = vec![offer.into()];
+    let results = store.hub().merge_from_site(share.into(), 1 << 20, site_clock, units).await;
+    assert!(matches!(results.unwrap()[..], [Err(PushResult::Refused)]));
     assert!(engine.reads.lock().iter().all(|(_, key, _)| key[..] != b"secret"[..]));
     opened.close();
 }

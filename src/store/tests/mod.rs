@@ -12,6 +12,7 @@ mod rules;
 mod schema;
 mod superseded;
 mod touch;
+mod units;
 mod votes;
 mod waiting;
 mod watch;
@@ -29,7 +30,7 @@ use super::engine::memory::Memory;
 use super::engine::rocks::Rocks;
 use super::engine::{Engine, Family, OpenError};
 use super::format::stored::{LocalFlags, Stored, Touched};
-pub(super) use super::testing::{Racing, expecting, header_of, key, plain, put, write_header};
+pub(super) use super::testing::{expecting, header_of, key, plain, put, write_header};
 use super::write::sweep::Swept;
 use super::*;
 use kvs_core::model::{
@@ -283,25 +284,6 @@ async fn a_page_respects_its_limits_and_the_next_resumes_after_it() {
         opened.close();
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_page_has_a_cursor_even_if_its_values_vanish_during_the_read() {
-    let engine = Arc::new(Racing::default());
-    // Disable the cache, since the engine removes records behind the store's back.
-    let forgetful = Settings { recent_bytes_max: 0, ..settings() };
-    let opened = Opened::with(engine.clone(), &Fixed::new(START, 1), &forgetful);
-    for n in 0..4 {
-        opened.store.write(put(&format!("p/{n}"), &[0; 1000])).await.unwrap();
-    }
-    let prefix = kvs_core::model::Prefix::parse("p").unwrap();
-    engine.remove_after_scan(&["p/0", "p/1"]);
-    let page = opened.store.scan(&prefix, None, 2, Some(10_000)).await.unwrap();
-    assert_eq!((page.items.len(), page.next.as_ref()), (0, Some(&key("p/1"))));
-    engine.remove_after_scan(&["p/2", "p/3"]);
-    let page = opened.store.scan(&prefix, page.next.as_ref(), 2, Some(10_000)).await.unwrap();
-    assert!(page.items.is_empty() && page.next.is_none(), "that was the last of it");
-    opened.close();
 }
 
 #[tokio::test(flavor = "multi_thread")]

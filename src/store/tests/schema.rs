@@ -67,6 +67,7 @@ fn the_schema_of_requests_is_pinned() {
         .bincode::<Selection>()
         .bincode::<StrongBatch>()
         .bincode::<StrongRefusal>()
+        .bincode::<crate::write::append::Tail>()
         .bincode::<Task>()
         .bincode::<Verdict>()
         .value("fingerprint of a write", RequestId::of_write(&write).unwrap().fingerprint)

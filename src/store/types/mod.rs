@@ -16,7 +16,7 @@ pub use error::{BackupError, NotReady, StorageFault, WriteError};
 use kvs_core::model::patch::{Allowance, Patch, PatchError};
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{
-    Condition, Content, ContentType, Header, Key, Prefix, Record, TextPrefix, Timestamp,
+    Condition, Content, ContentType, Header, Key, Prefix, Receipt, Record, TextPrefix, Timestamp,
 };
 use kvs_core::proto::wire::HeaderOnly;
 pub(crate) use replay::{RequestId, RetryCheck};
@@ -204,10 +204,7 @@ impl Txn {
 
     /// The changes in both branches.
     pub(super) fn changes(&self) -> impl Iterator<Item = &Change> {
-        self.success.iter().chain(&self.failure).filter_map(|operation| match operation {
-            Operation::Write(_, change) => Some(change),
-            Operation::Get(_) => None,
-        })
+        self.success.iter().chain(&self.failure).filter_map(Operation::change)
     }
 
     /// The number of value bytes it writes.
@@ -220,7 +217,9 @@ impl Txn {
     pub(crate) fn written(&self, done: &TxnDone) -> Vec<(&'static str, Key)> {
         let operations = self.branch(&done.failed);
         let written = operations.iter().zip(&done.results).filter_map(|step| match step {
-            (Operation::Get(_), _) | (_, OperationResult::Deleted(false)) => None,
+            (_, OperationResult::Appended(key, _)) => Some((APPEND, key.clone())),
+            (Operation::Get(_) | Operation::Append(..), _)
+            | (_, OperationResult::Deleted(false)) => None,
             (Operation::Write(key, change), _) => Some((change.kind(), key.clone())),
         });
         written.collect()
@@ -236,15 +235,29 @@ pub enum Operation {
     Write(Key, Change),
     /// Reads the live value of a key.
     Get(Key),
+    /// Puts a value under a new key in this folder, as the next entry of a log.
+    Append(Key, Change),
 }
 
+/// The name of [`Operation::Append`] in the audit log.
+pub(crate) const APPEND: &str = "append";
+
 impl Operation {
+    pub(crate) fn are_several_writes(operations: &[Self]) -> bool {
+        operations.iter().filter_map(Self::change).count() > 1
+    }
+
+    /// What it writes, unless it only reads.
+    pub fn change(&self) -> Option<&Change> {
+        match self {
+            Self::Write(_, change) | Self::Append(_, change) => Some(change),
+            Self::Get(_) => None,
+        }
+    }
+
     /// The number of value bytes it writes.
     pub fn content_bytes(&self) -> usize {
-        match self {
-            Self::Write(_, Change::Put { body, .. }) => body.len(),
-            Self::Write(..) | Self::Get(_) => 0,
-        }
+        if let Some(Change::Put { body, .. }) = self.change() { body.len() } else { 0 }
     }
 
     /// Whether this is a patch with a `test` operation.
@@ -257,10 +270,10 @@ impl Operation {
         change.tests().map(|tests| (key.clone(), tests))
     }
 
-    /// The key that it changes or reads.
+    /// The key that it changes or reads, or the folder that it appends to.
     pub fn key(&self) -> &Key {
         match self {
-            Self::Write(key, _) | Self::Get(key) => key,
+            Self::Write(key, _) | Self::Get(key) | Self::Append(key, _) => key,
         }
     }
 }
@@ -297,13 +310,15 @@ pub enum OperationResult {
     Got(Option<Box<Entry>>),
     /// The patched value. A retry may omit the bytes, as for [`Self::Got`].
     Patched(Box<Entry>),
+    /// The new entry. This is never stored or sent, since 0.5.0 could not read it.
+    Appended(Key, Box<Receipt>),
 }
 
 impl OperationResult {
     pub(crate) fn entry_mut(&mut self) -> Option<&mut Entry> {
         match self {
             Self::Got(Some(entry)) | Self::Patched(entry) => Some(entry),
-            Self::Got(None) | Self::Put(..) | Self::Deleted(_) => None,
+            Self::Got(None) | Self::Put(..) | Self::Deleted(_) | Self::Appended(..) => None,
         }
     }
 
@@ -311,7 +326,7 @@ impl OperationResult {
     pub fn content_bytes(&self) -> usize {
         match self {
             Self::Got(Some(entry)) | Self::Patched(entry) => entry.content_bytes(),
-            Self::Got(None) | Self::Put(..) | Self::Deleted(_) => 0,
+            Self::Got(None) | Self::Put(..) | Self::Deleted(_) | Self::Appended(..) => 0,
         }
     }
 }
@@ -451,17 +466,29 @@ pub struct MergeResult {
     pub newer: Vec<Key>,
     /// Changes that were skipped because disk space is low.
     pub refused: u64,
+    /// The records and removals that have to wait for the rest of their transactions.
+    pub deferred: Vec<(Key, Option<Record>)>,
 }
 
 impl MergeResult {
     /// Whether every record was merged.
     pub fn is_complete(&self) -> bool {
-        self.lacking.is_empty() && self.refused == 0
+        self.lacking.is_empty() && self.refused == 0 && self.deferred.is_empty()
     }
 
     /// Adds the result of merging what was postponed.
     pub(super) fn extend(&mut self, next: Self) {
-        let Self { replaced, kept, lacking, discarded, postponed, absent, newer, refused } = next;
+        let Self {
+            replaced,
+            kept,
+            lacking,
+            discarded,
+            postponed,
+            absent,
+            newer,
+            refused,
+            deferred,
+        } = next;
         self.replaced += replaced;
         self.kept += kept;
         self.lacking.extend(lacking);
@@ -470,6 +497,7 @@ impl MergeResult {
         self.absent.extend(absent);
         self.newer.extend(newer);
         self.refused += refused;
+        self.deferred.extend(deferred);
     }
 
     /// Fails if anything was refused, so that the batch does not count as received.
@@ -489,8 +517,7 @@ pub const CURRENT_BYTES_MAX: u64 = 64 << 10;
 pub struct Page<Item = (Key, Entry), Cursor = Key> {
     /// The items, in key order.
     pub items: Vec<Item>,
-    /// The place to continue after, or `None` at the end. Values that expire during the scan are
-    /// skipped, so a short or empty page is not necessarily the last.
+    /// The place to continue after, or `None` at the end. A short page need not be the last.
     pub next: Option<Cursor>,
 }
 

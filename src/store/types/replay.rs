@@ -107,6 +107,7 @@ fn normalized(operations: &[Operation]) -> Vec<Operation> {
         .iter()
         .map(|operation| match operation {
             Operation::Write(key, change) => Operation::Write(key.clone(), change.normalized()),
+            Operation::Append(key, change) => Operation::Append(key.clone(), change.normalized()),
             Operation::Get(_) => operation.clone(),
         })
         .collect()

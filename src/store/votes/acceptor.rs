@@ -158,19 +158,13 @@ impl<'b, 'a> Acceptor<'b, 'a> {
         match &request.kind {
             RequestKind::Fetch { from, known } => self.page(*from, known).map(VoterReply::Page),
             _ if !view.votes(self.me) => Ok(VoterReply::Unable),
-            RequestKind::Prepare { register, ballot, known }
-            | RequestKind::BoundedPrepare { register, ballot, known }
-                if config.has_made(*ballot) =>
-            {
+            RequestKind::BoundedPrepare { register, ballot, known } if config.has_made(*ballot) => {
                 let mut vote = self.load_vote(*register);
                 if !vote.promise(*ballot) {
                     return Ok(VoterReply::Refused(vote.promised));
                 }
-                let state = match request.kind {
-                    _ if vote.accepted <= *known => None,
-                    RequestKind::Prepare { .. } => self.accepted(*register)?,
-                    _ => self.accepted_if_small(*register)?,
-                };
+                let state =
+                    if vote.accepted <= *known { None } else { self.accepted_if_small(*register)? };
                 self.store_vote(*register, vote);
                 let seen = self.context.last(config.actor(*register));
                 Ok(VoterReply::Shown(vote.summary(seen), state.map(Box::new)))

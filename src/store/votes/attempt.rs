@@ -404,6 +404,7 @@ impl<'a> RegisterAttempt<'a> {
 
         let operations = txn.branch(&failed);
         let mut stamp = self.stamp(txn.uuid, request.origin);
+        stamp.has_siblings = Operation::are_several_writes(operations);
         let mut work_bytes = PATCH_WORK_BYTES;
         let mut bytes_left = txn.content_bytes_max.min(STRONG_VALUE_BYTES_MAX);
         let mut drafts = Vec::<StrongDraft>::new();
@@ -530,6 +531,7 @@ impl<'a> RegisterAttempt<'a> {
             dot: Dot::new(self.config.actor(self.register), count + 1),
             uuid: uuid.unwrap_or_else(|| clock.uuid()),
             flags: LocalFlags::default(),
+            has_siblings: false,
         }
     }
 

@@ -9,15 +9,17 @@ use crate::batch::WriteBatch;
 use crate::engine::StorageError;
 use crate::state::strong_keys::is_orphan;
 use crate::types::{Causal, WriteError};
-use crate::write::merge::{MergeSource, merge};
+use crate::write::merge::{MergeSource, Txns, merge, merge_unit};
 use kvs_core::model::{Content, Key, Record};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::quorum::{Ballot, Head, Register};
 
+/// `is_unit` says that the records lack no part of any of their transactions.
 pub(crate) fn merge_chosen(
     batch: &mut WriteBatch<'_>,
     records: Vec<(Key, Record)>,
     source: &MergeSource,
+    is_unit: bool,
 ) -> Result<(), WriteError> {
     // Merging raises the high-water mark, after which the writes of a fast clock would
     // keep their timestamps.
@@ -26,7 +28,12 @@ pub(crate) fn merge_chosen(
             break;
         }
     }
-    merge(batch, records, Vec::new(), source)?.require_all().map(drop)
+    let merged = if is_unit {
+        merge_unit(batch, records, Vec::new(), source)
+    } else {
+        merge(batch, records, Vec::new(), source, Txns::Store)
+    };
+    merged?.require_all().map(drop)
 }
 
 pub(crate) fn publish(
@@ -57,7 +64,7 @@ pub(crate) fn publish(
             batch.report_lost(key, &old, None, Causal::LetGo);
         }
     }
-    merge_chosen(batch, made.records, &MergeSource::Quorum)?;
+    merge_chosen(batch, made.records, &MergeSource::Quorum, true)?;
     let Some(whole) = whole else { return Ok(true) };
     let mut values = RegisterState::whole(&*batch.shared.engine, register, whole).values("")?;
     let mut gone = batch.shared.votes.keys.in_register(register);
@@ -65,7 +72,7 @@ pub(crate) fn publish(
         gone.remove(key);
     }
     values.retain(|(_, record)| !batch.has_seen(record.header.dot));
-    merge_chosen(batch, values, &MergeSource::Quorum)?;
+    merge_chosen(batch, values, &MergeSource::Quorum, false)?;
     for key in gone {
         if let Some(old) = batch.current(&key)?
             && old.header.content != Content::Tombstone

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::append::Appends;
 use super::decide::{Evaluation, InspectionLimit};
 use super::{decide, retries};
 use crate::batch::WriteBatch;
@@ -13,7 +14,7 @@ use crate::engine::StorageError;
 use crate::format::{Body, Draft, NewValue, Stored, history};
 use crate::types::error::charge;
 use crate::types::{
-    Change, Entry, Operation, OperationResult, RequestId, RetryCheck, Txn, TxnDone, Write,
+    APPEND, Change, Entry, Operation, OperationResult, RequestId, RetryCheck, Txn, TxnDone, Write,
     WriteError,
 };
 use kvs_core::model::{Condition, Content, Header, Key, Receipt};
@@ -61,7 +62,7 @@ pub(super) fn txn(
     budget: &mut InspectionLimit<'_>,
 ) -> Result<Option<TxnDone>, WriteError> {
     if let RetryCheck::Retry(response) = retries::check_retry(batch, id, None, txn.changes())? {
-        return retries::replay_txn(batch, response, txn).map(Some);
+        return retries::replay_txn(batch, response, txn, id).map(Some);
     }
     let mut failed = Vec::new();
     for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
@@ -74,12 +75,23 @@ pub(super) fn txn(
 
     let operations = txn.branch(&failed);
     let mut stamp = batch.stamp(id.and_then(RequestId::version_uuid), true);
+    stamp.has_siblings = Operation::are_several_writes(operations);
     let mut bytes_left = txn.content_bytes_max;
     let mut drafts = BTreeMap::new();
     let mut order = Vec::new();
     let mut results = Vec::new();
+    let mut appends = Appends::default();
     for (index, operation) in operations.iter().enumerate() {
         let key = operation.key();
+        if let Operation::Append(folder, change) = operation {
+            let (key, draft) = appends.draft(batch, folder, change, (&stamp, budget))?;
+            let receipt = Receipt::new(&draft.header, None, None);
+            results.push(OperationResult::Appended(key.clone(), Box::new(receipt)));
+            stamp.dot = stamp.dot.next();
+            drafts.insert(key.clone(), draft);
+            order.push((key, APPEND));
+            continue;
+        }
         let Operation::Write(_, change) = operation else {
             let entry = read_in_txn(batch, key, drafts.get(key), &mut bytes_left)?;
             results.push(OperationResult::Got(entry.map(Box::new)));
@@ -116,19 +128,24 @@ pub(super) fn txn(
             Change::Delete => OperationResult::Deleted(true),
         });
         stamp.dot = stamp.dot.next();
-        drafts.insert(key, draft);
-        order.push((key, change.kind()));
+        drafts.insert(key.clone(), draft);
+        order.push((key.clone(), change.kind()));
     }
 
     // The dots were given out in this order, and the next write counts on from the last one stored.
+    let start = batch.pending.feed.len();
     for (key, kind) in &order {
         if let Some(draft) = drafts.remove(key) {
             batch.put_local(key, draft, kind);
         }
     }
+    batch.end_unit(start);
+    appends.store(batch);
     let done = TxnDone { failed, results };
     if let Some(id) = id {
-        retries::remember_txn(batch, id, order.iter().map(|(key, _)| *key), done.clone());
+        // No other request can name an entry's key together with this uuid.
+        let written = order.iter().filter(|(_, kind)| *kind != APPEND).map(|(key, _)| key);
+        retries::remember_txn(batch, id, (operations, written), done.clone());
     }
     Ok(Some(done))
 }
@@ -229,13 +246,13 @@ fn reject_stored_uuid(
 
 /// Spares most first attempts the search, which takes a read for each revision.
 fn may_be_in_history(batch: &WriteBatch<'_>, current: &Stored, id: &RequestId) -> bool {
-    let Header { version, dot, ancestry, .. } = &current.header;
+    let header @ Header { version, dot, .. } = &current.header;
     if let Some(date) = id.date() {
         // A uuid that was made after the latest write cannot be that of an earlier one.
         return id.is_retry || date <= version.timestamp || date > batch.now;
     }
     // If every revision was written here, a request that wrote one would have been recognized.
-    let is_only_writer = dot.actor == batch.next_dot().actor && ancestry.dots().is_empty();
+    let is_only_writer = dot.actor == batch.next_dot().actor && header.ancestors().next().is_none();
     !is_only_writer || retries::has_forgotten(batch)
 }
 

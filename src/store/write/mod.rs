@@ -2,12 +2,13 @@
 //!
 //! The single [`writer`] collects each [`job`] into a batch, and commits them together. For each
 //! request, [`client`] reads the current record, calls the pure function in [`decide`], and stores
-//! the result, which [`retries`] remembers. Records from peers go through [`merge`] instead, and
-//! expiry through the [`sweep`].
+//! the result, which [`retries`] remembers. [`append`] chooses the keys of a log's entries. Records
+//! from peers go through [`merge`] instead, and expiry through the [`sweep`].
 //!
 //! [`waiting`] parks requests until their conditions hold, [`shedding`] sheds load, and
 //! [`recovery`] reopens storage after a failure.
 
+pub(crate) mod append;
 mod client;
 pub(crate) mod decide;
 pub(crate) mod job;

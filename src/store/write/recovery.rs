@@ -195,7 +195,7 @@ impl Writer {
         // The Merkle tree must never be older than the context, so it goes first.
         *shared.causal_state.lock() = causal_state;
         self.count_records();
-        shared.feed.broadcast(recovered.unwrap_or_default());
+        shared.feed.broadcast(recovered.unwrap_or_default(), &[]);
         Ok(())
     }
 

@@ -6,8 +6,8 @@ use crate::format::requests::{decode, request_key};
 use crate::format::{Overlay, Remembered, Stored, codec, history, log};
 use crate::types::error::charge;
 use crate::types::{
-    CURRENT_BYTES_MAX, Change, OperationResult, RequestId, RetryCheck, Txn, TxnDone, WriteError,
-    replay,
+    CURRENT_BYTES_MAX, Change, Operation, OperationResult, RequestId, RetryCheck, Txn, TxnDone,
+    WriteError, replay,
 };
 use kvs_core::model::{Content, Key, Receipt};
 
@@ -52,11 +52,15 @@ pub(super) fn replay_txn(
     batch: &mut WriteBatch<'_>,
     response: Remembered,
     txn: &Txn,
+    id: Option<&RequestId>,
 ) -> Result<TxnDone, WriteError> {
     let Remembered::Txn(mut done) = response else { return Err(WriteError::OtherRequest) };
     let operations = txn.branch(&done.failed);
     let mut bytes_left = txn.content_bytes_max;
-    for (operation, result) in operations.iter().zip(&mut done.results) {
+    for (index, (operation, result)) in operations.iter().zip(&mut done.results).enumerate() {
+        if let (Operation::Append(folder, _), Some(id)) = (operation, id) {
+            *result = recall_append(batch, id, folder, index)?.ok_or(WriteError::OtherRequest)?;
+        }
         let Some(entry) = result.entry_mut() else { continue };
         if entry.body.is_some() {
             charge(&entry.header, &mut bytes_left)?;
@@ -66,6 +70,24 @@ pub(super) fn replay_txn(
         }
     }
     Ok(done)
+}
+
+/// Names the response that has the key of an append. 0.5.0 can read that, but no new kind of result.
+fn append_name(folder: &Key, index: usize) -> Vec<u8> {
+    format!("{folder}/\u{1}{index}").into_bytes()
+}
+
+fn recall_append(
+    batch: &mut WriteBatch<'_>,
+    id: &RequestId,
+    folder: &Key,
+    index: usize,
+) -> Result<Option<OperationResult>, StorageError> {
+    let at = request_key(id.uuid, &append_name(folder, index));
+    let found = batch.overlay.get(Family::Requests, &at)?.map(|raw| decode(&raw)).transpose()?;
+    let Some((_, Remembered::Write(mut receipt, _))) = found else { return Ok(None) };
+    let key = receipt.patched.take().and_then(|key| Key::from_bytes(&key).ok());
+    Ok(key.map(|key| OperationResult::Appended(key, Box::new(receipt))))
 }
 
 /// Matches by content, because a touch replaces the version but keeps the value.
@@ -89,13 +111,13 @@ pub(super) fn remember_write(
 ) {
     let omitted = receipt.patched.take_if(|value| value.len() > CONTENT_BYTES_MAX);
     let response = Remembered::Write(receipt, omitted.map(|_| content.clone()));
-    remember(batch, id, [(key.as_bytes(), response)]);
+    remember(batch, id, [(key.as_bytes().to_vec(), response)]);
 }
 
 pub(super) fn remember_txn<'k>(
     batch: &mut WriteBatch<'_>,
     id: &RequestId,
-    written: impl Iterator<Item = &'k Key>,
+    (operations, written): (&[Operation], impl Iterator<Item = &'k Key>),
     mut done: TxnDone,
 ) {
     let mut bytes_left = CONTENT_BYTES_MAX;
@@ -105,22 +127,32 @@ pub(super) fn remember_txn<'k>(
             None => entry.body = None,
         }
     }
-    let parts = written.map(|key| (key.as_bytes(), Remembered::PartOfTxn));
-    remember(batch, id, parts.chain([([].as_slice(), Remembered::Txn(done))]));
+    let mut appends = Vec::new();
+    for (index, (operation, result)) in operations.iter().zip(&mut done.results).enumerate() {
+        if let OperationResult::Appended(key, receipt) = result {
+            let patched = Some(key.as_bytes().to_vec().into());
+            let response = Remembered::Write(Receipt { patched, ..(**receipt).clone() }, None);
+            appends.push((append_name(operation.key(), index), response));
+            *result = OperationResult::Put(receipt.uuid, receipt.timestamp);
+        }
+    }
+    let parts = written.map(|key| (key.as_bytes().to_vec(), Remembered::PartOfTxn));
+    // The appends come last, so that they are forgotten last.
+    remember(batch, id, parts.chain([(Vec::new(), Remembered::Txn(done))]).chain(appends));
 }
 
 /// Stores a request and forgets old ones to make room. The new one stays even if it exceeds the
 /// limit on its own.
-fn remember<'k>(
+fn remember(
     batch: &mut WriteBatch<'_>,
     id: &RequestId,
-    responses: impl IntoIterator<Item = (&'k [u8], Remembered)>,
+    responses: impl IntoIterator<Item = (Vec<u8>, Remembered)>,
 ) {
     let overlay = &mut batch.overlay;
     let log = &mut batch.pending.cached_meta.requests;
     let before = *log;
     for (key, response) in responses {
-        let at = request_key(id.uuid, key);
+        let at = request_key(id.uuid, &key);
         log.append(overlay, Family::Requests, 1, &at);
         log.attach(overlay, Family::Requests, &at, &codec::encode(&(id.fingerprint, response)));
     }

@@ -63,7 +63,8 @@ impl Review {
             }
             let Some(stored) = indexed_record(batch, entry)? else { continue };
             let is_crowding = self.is_crowding(batch, &stored)?;
-            let goes = if holds.contains(key, *at) {
+            let is_held = if is_short { holds.needs(key, *at) } else { holds.contains(key, *at) };
+            let goes = if is_held {
                 self.ends_holds && is_crowding
             } else {
                 is_old || is_short || is_crowding

@@ -182,7 +182,7 @@ pub(super) fn drop_record(
         history::find_version(&mut batch.overlay, key, stored, |_| false)?;
     }
     let holds = batch.shared.holds.lock().clone();
-    let is_held = stored.index().is_some_and(|(_, at)| holds.contains(key, at));
+    let is_held = stored.index().is_some_and(|(_, at)| holds.needs(key, at));
     batch.pending.held_dropped += u64::from(is_held);
     batch.remove(key, stored);
     swept.dropped += 1;

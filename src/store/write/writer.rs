@@ -282,7 +282,7 @@ impl Writer {
         batch.publish_context(&mut shared.causal_state.lock());
         shared.feed.window().publish(batch.feed_log, &batch.feed_blocks);
         shared.saved_tree.lock().publish(&mut batch.spans);
-        shared.feed.broadcast(batch.feed);
+        shared.feed.broadcast(batch.feed, &batch.units);
         drop(root);
         if !batch.seen.is_empty() {
             shared.sync.progress.notify_waiters();

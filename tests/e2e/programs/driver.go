@@ -30,6 +30,11 @@ type request struct {
 	Nested                        string
 	By                            int64
 	ChangesOnly                   bool `json:"changes_only"`
+	Follow, Fails                 bool
+	OnGap                         bool     `json:"on_gap"`
+	GapWait                       *seconds `json:"gap_wait"`
+	Skip                          []string
+	Until                         int64
 	kvs.ListOptions
 }
 
@@ -92,6 +97,67 @@ func holdLock(ctx context.Context, db *kvs.Client, r request) (held any, err err
 		return held, nil
 	}
 	return nil, err
+}
+
+func plainGaps(gaps ...kvs.Gap) []any {
+	rows := []any{}
+	for _, gap := range gaps {
+		rows = append(rows, []any{gap.First, orNull(gap.Count)})
+	}
+	return rows
+}
+
+func consume(ctx context.Context, db *kvs.Client, r request) (result any, err error) {
+	entries, gaps := []any{}, []any{}
+	options := kvs.ConsumeOptions{UntilEmpty: !r.Follow}
+	if r.GapWait != nil {
+		options.GapWait = r.GapWait.span() - 1 // negative for no wait
+	}
+	if r.OnGap {
+		options.OnGap = func(gap kvs.Gap) { gaps = append(gaps, plainGaps(gap)...) }
+	}
+	consumer := db.Consume(r.Key, options)
+	defer func() {
+		if r.Fails {
+			_ = recover()
+		}
+		if failed := consumer.Close(); err == nil {
+			result, err = object{"entries": entries, "gaps": gaps}, failed
+		}
+	}()
+	for consumer.Next(ctx) {
+		entry, isSkipped := consumer.Entry(), false
+		entries = append(entries, []any{entry.ID, text(entry.Value), entry.Late, plainGaps(entry.Missing...)})
+		for _, skipped := range r.Skip {
+			isSkipped = isSkipped || skipped == string(entry.Value)
+		}
+		if !isSkipped {
+			entry.Ack()
+		}
+		if len(entries) == r.Limit && r.Fails {
+			panic("the caller has failed")
+		} else if len(entries) == r.Limit {
+			break
+		}
+	}
+	return nil, consumer.Err()
+}
+
+func complete(ctx context.Context, db *kvs.Client, r request) (any, error) {
+	var until time.Time
+	var wait time.Duration
+	if r.Until != 0 {
+		until = time.Unix(r.Until, 0)
+	}
+	if r.Wait != nil {
+		wait = r.Wait.span()
+	}
+	found, err := db.Complete(ctx, r.Key, until, wait)
+	rows := []any{}
+	for _, one := range found.Behind {
+		rows = append(rows, []any{one.Name, one.State, unix(one.CompleteUntil), one.Unsent, one.MayHaveLost})
+	}
+	return []any{found.Complete, unix(found.Until), found.Sites, rows}, err
 }
 
 func run(ctx context.Context, s *session, r request) (_ any, err error) {
@@ -165,6 +231,13 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 			s.mirror, _ = db.Mirror(ctx, r.Key, nil)
 		}
 		return texts(s.mirror.All())
+	case "append":
+		id, err := db.Append(ctx, r.Key, r.Value)
+		return orNull(id), err
+	case "consume":
+		return consume(ctx, db, r)
+	case "complete":
+		return complete(ctx, db, r)
 	case "copies":
 		return db.WaitForCopies(ctx, r.Key, int(r.By), r.TTL.span())
 	case "connected":

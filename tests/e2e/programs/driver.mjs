@@ -17,6 +17,31 @@ async function holdLock(db, { key, ttl, wait, hold = 0 }, signal) {
   return held;
 }
 
+async function consume(db, request, signal) {
+  const { key, follow = false, gap_wait: gapWait, skip = [], limit, fails } = request;
+  const [entries, gaps] = [[], []];
+  const plain = ({ first, count }) => [first, count];
+  const onGap = request.on_gap ? (gap) => gaps.push(plain(gap)) : undefined;
+  try {
+    for await (const entry of await db.consume(key, { follow, gapWait, onGap, signal })) {
+      entries.push([entry.id, entry.value, entry.late, entry.missing.map(plain)]);
+      if (!skip.includes(entry.value)) entry.ack();
+      if (entries.length === limit && fails) throw new RangeError();
+      if (entries.length === limit) break;
+    }
+  } catch (error) {
+    if (!(error instanceof RangeError)) throw error;
+  }
+  return { entries, gaps };
+}
+
+async function complete(db, { key, until, wait }) {
+  const found = await db.complete(key, { until: until && new Date(until * 1000), wait });
+  const unix = (time) => time && time / 1000;
+  const row = (it) => [it.name, it.state, unix(it.completeUntil), it.unsent, it.mayHaveLost];
+  return [found.complete, unix(found.until), found.sites, found.behind.map(row)];
+}
+
 function run(session, request) {
   const { db } = session;
   const { call, key, value, ttl, deadline } = request;
@@ -54,6 +79,9 @@ function run(session, request) {
       session.watch = await db.watch(key, { changesOnly: request.changes_only });
     },
     mirror: async () => Object.fromEntries((session.mirror ??= await db.mirror(key)).all()),
+    append: () => db.append(key, value, { signal }),
+    consume: () => consume(db, request, signal),
+    complete: () => complete(db, request),
     copies: () => db.waitForCopies(key, { copies: by, wait: ttl }),
     connected: () => db.isConnected(),
     mirror_connected: () => session.mirror.isConnected(),

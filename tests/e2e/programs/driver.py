@@ -36,12 +36,19 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
     watch      key                   null at first, then [type, KEY] or ["put", KEY, TEXT, VERSION]
                changes_only          for the first call
     mirror     key                   {KEY: TEXT, ...}, from the mirror that the first call has made
+    append     key, value            the entry's id
+    consume    key, follow, gap_wait {"entries": [[ID, TEXT, late?, [GAP, ...]], ...], "gaps": [GAP]}
+               on_gap                collects "gaps", instead of leaving them to the client
+               skip                  the texts that it does not acknowledge
+               limit, fails          leaves the loop after so many entries, by an exception if `fails`
+    complete   key, until, wait      [BOOL, until, sites, [[NAME, state, until, unsent, lost?], ...]]
     connected, mirror_connected      BOOL
     read_beside_unpolled  key        whether the key exists (only in Rust)
 
 Values are text. A VERSION is {"uuid": U, "timestamp": T}. `expected` has one or both of those
 fields, or is null for absence. In the result of `cas`, `value` is null unless the swap lost, and
-whatever else the client does not return is null too.
+whatever else the client does not return is null too. A GAP is [FIRST, COUNT], and `until` is in
+seconds since 1970.
 """
 
 import asyncio
@@ -51,6 +58,8 @@ import os
 import sys
 import threading
 import time
+from contextlib import suppress
+from datetime import datetime
 
 import kvs_client
 from kvs_client import Error, Version
@@ -102,6 +111,41 @@ async def watch(db, key, changes_only=False, **_):
     return [change.type, change.key, *put]
 
 
+async def consume(db, key, follow=False, gap_wait=None, on_gap=False, skip=(), limit=0, **more):
+    entries, gaps = [], []
+    on_gap = (lambda gap: gaps.append([gap.first, gap.count])) if on_gap else None
+    consumer = db.consume(key, gap_wait=gap_wait, on_gap=on_gap, follow=follow)
+
+    def is_last(entry):
+        missing = [[gap.first, gap.count] for gap in entry.missing]
+        entries.append([entry.id, entry.value, entry.late, missing])
+        if entry.value not in skip:
+            entry.ack()
+        if len(entries) == limit and more.get("fails"):
+            raise ArithmeticError
+        return len(entries) == limit
+
+    with suppress(ArithmeticError):
+        if IS_ASYNC:
+            async with consumer:
+                async for entry in consumer:
+                    if is_last(entry):
+                        break
+        else:
+            for entry in consumer:
+                if is_last(entry):
+                    break
+    return {"entries": entries, "gaps": gaps}
+
+
+async def complete(db, key, until=None, wait=None, **_):
+    found = await got(db.complete(key, until and datetime.fromtimestamp(until), wait))
+    assert bool(found) == found.complete
+    unix = lambda time: time and time.timestamp()
+    row = lambda it: [it.name, it.state, unix(it.complete_until), it.unsent, it.may_have_lost]
+    return [found.complete, unix(found.until), found.sites, [*map(row, found.behind)]]
+
+
 async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None, **more):
     if expected:
         expected = Version(**expected) if len(expected) == 2 else [*expected.values()][0]
@@ -137,6 +181,9 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
         "lock": lambda: hold_lock(db, key, ttl, **more),
         "watch": lambda: watch(db, key, **more),
         "mirror": lambda: mirrors[db].all(),
+        "append": lambda: db.append(key, value),
+        "consume": lambda: consume(db, key, **more),
+        "complete": lambda: complete(db, key, **more),
         "copies": lambda: db.wait_for_copies(key, more["by"], ttl),
         "connected": lambda: db.is_connected(),
         "mirror_connected": lambda: asyncio.to_thread(mirrors[db].is_connected),

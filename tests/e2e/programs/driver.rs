@@ -8,8 +8,8 @@ use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 
 use kvs_client::{
-    Change, Client, Error, Expected, ListOptions, Mirror, Operation, Options, Swap, Timestamp, Txn,
-    Uuid, Value, Version, Watch,
+    Change, Client, ConsumeOptions, Error, Expected, ListOptions, Mirror, Operation, Options, Swap,
+    Timestamp, Txn, Uuid, Value, Version, Watch,
 };
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -18,6 +18,7 @@ use tokio::time::timeout;
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "it has the options of every call")]
 struct Request {
     id: u64,
     client: String,
@@ -39,6 +40,11 @@ struct Request {
     local: bool,
     quorum: bool,
     changes_only: bool,
+    follow: bool,
+    gap_wait: Option<f64>,
+    skip: Vec<String>,
+    fails: bool,
+    until: Option<u64>,
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -83,7 +89,7 @@ fn swapped(swap: Swap) -> Json {
     }
 }
 
-/// The tests only compare texts, and only put or patch.
+/// The tests only compare texts, and only put, patch or append.
 fn txn_of(body: &Json) -> Txn {
     let list = |name| body.get(name).and_then(Json::as_array).into_iter().flatten();
     let text = |it: &Json, at| it.pointer(at).and_then(Json::as_str).unwrap_or("").to_owned();
@@ -93,6 +99,9 @@ fn txn_of(body: &Json) -> Txn {
     list("success").fold(txn, |txn, it| {
         txn.then(match it.pointer("/patch/patch") {
             Some(patch) => Operation::patch(&text(it, "/patch/key"), patch.clone()),
+            None if it.get("append").is_some() => {
+                Operation::append(&text(it, "/append/prefix"), text(it, "/append/text"))
+            }
             None => Operation::put(&text(it, "/put/key"), text(it, "/put/text"), None),
         })
     })
@@ -117,6 +126,42 @@ async fn read_beside_unpolled(db: &Client, key: &str) -> Result<Json, Error> {
         let _ = read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
     }
     Ok(db.read(key).await?.is_some().into())
+}
+
+async fn consume(db: &Client, request: &Request) -> Result<Json, Error> {
+    let gap_wait = request.gap_wait.map(Duration::from_secs_f64);
+    let options = ConsumeOptions { follow: request.follow, gap_wait, ..ConsumeOptions::default() };
+    let mut consumer = db.consume_with(&request.key, options)?;
+    let mut entries = Vec::new();
+    while request.limit != Some(entries.len())
+        && let Some(entry) = consumer.next().await?
+    {
+        let text = entry.value.text();
+        let missing: Json = entry.missing.iter().map(|gap| json!([gap.first, gap.count])).collect();
+        entries.push(json!([entry.id, text, entry.late, missing]));
+        if !request.skip.iter().any(|skipped| text == Some(skipped.as_str())) {
+            entry.ack();
+        }
+    }
+    // A caller that fails drops its consumer.
+    if !request.fails {
+        consumer.close().await?;
+    }
+    Ok(json!({ "entries": entries, "gaps": [] }))
+}
+
+async fn complete(db: &Client, request: &Request) -> Result<Json, Error> {
+    let until = request.until.map(|it| SystemTime::UNIX_EPOCH + Duration::from_secs(it));
+    let wait = Duration::from_secs_f64(request.wait.unwrap_or_default());
+    let found = db.complete(&request.key, until, wait).await?;
+    let unix = |text: &str| {
+        Timestamp::from_rfc3339(text).map(|it| Duration::from_micros(it.micros()).as_secs_f64())
+    };
+    let behind = found.behind.iter().map(|it| {
+        let until = it.complete_until.as_deref().and_then(unix);
+        json!([it.name, it.state, until, it.unsent, it.may_have_lost])
+    });
+    Ok(json!([found.complete, unix(&found.until), found.sites, behind.collect::<Json>()]))
 }
 
 async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
@@ -162,6 +207,9 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
             let copies = request.by.try_into().unwrap_or_default();
             db.wait_for_copies(key, copies, ttl.unwrap_or_default()).await?.into()
         }
+        "append" => json!(db.append(key, value).await?),
+        "consume" => consume(db, request).await?,
+        "complete" => complete(db, request).await?,
         "connected" => db.is_connected().await?.into(),
         "lock" => hold(db, request, ttl.unwrap_or_default()).await?,
         "mirror" | "mirror_connected" => {

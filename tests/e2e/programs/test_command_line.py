@@ -1,8 +1,11 @@
 """The commands that run for long behave as the libraries do."""
 
+import subprocess
+
 import pytest
 from callers import Program, SlowClock
-from rig import DETECTING_FAILURES, Cluster, eventually
+from faults import Proxy
+from rig import DETECTING_FAILURES, PATIENCE, Cluster, Uplink, eventually, free_port
 
 
 @pytest.fixture
@@ -75,3 +78,47 @@ def test_a_member_that_is_catching_up_takes_a_strong_put():
         eventually("it is up", lambda: first.get("/kv/strong/k").status == 404)
         cluster.kvs("--url", first.url, "put", "strong/k", "new")
         assert not first.is_ready()
+
+
+def failure(cluster, url, *words):
+    """Returns the exit status and the message of a command that fails."""
+    run = cluster.spawn([cluster.binary, "--url", url, *words], stderr=subprocess.PIPE, text=True)
+    _, message = run.communicate(timeout=PATIENCE)
+    return run.returncode, message
+
+
+def test_a_watch_is_only_sent_to_a_node_that_has_passed_its_health_check():
+    """The check takes 2 s to fail, and the watch would take 7 s."""
+    with Cluster("n1") as cluster, Proxy(cluster.start()[0]) as frozen:
+        frozen.lasting_fault = lambda request: request.wait_for_hangup(PATIENCE)
+        [node] = cluster.nodes
+        command = [cluster.binary, "--url", f"{frozen.url},{node.url}", "watch", "app"]
+        with cluster.spawn(command, stdout=subprocess.PIPE).stdout as events:
+            assert events.readline() == b"ready\n"
+        assert [request.path for request in frozen.requests] == ["/health/readable"]
+
+
+@pytest.mark.parametrize("command", ["watch app", "lock strong/l -- true"])
+def test_a_watch_or_a_lock_that_fails_everywhere_names_every_node(command):
+    with Cluster("n1") as cluster:
+        urls = [f"http://127.0.0.1:{free_port()}" for _ in range(3)]
+        status, message = failure(cluster, ",".join(urls), *command.split())
+        assert status == 3 and all(url in message for url in urls), message
+
+
+def test_an_offline_site_explains_itself_in_the_terms_of_the_command_line():
+    with Cluster("n1", "n2") as cluster:
+        hub, _ = cluster.start()
+        uplink = Uplink(hub)
+        terms = ["--read", "strong/a", "--write", "shop", "--hub", uplink.address]
+        shop = cluster.start_site("shop", cluster.kvs("--url", hub.url, "site", "add", "s", *terms))
+        eventually("the site is ready", shop.is_ready)
+        uplink.is_cut = True
+        shop.kill()
+        eventually("the site is ready again", shop.start().is_ready)
+        put = "put shop/a x --copies 2 --copies-wait 10ms".split()
+        status, message = failure(cluster, shop.url, *put)
+        assert status == 4 and "site is offline" in message and "\\n" not in message, message
+        _, message = failure(cluster, shop.url, "ls", "strong/a")
+        assert "--consistency local" in message and "consistency=" not in message, message
+        cluster.kvs("--url", shop.url, "ls", "strong/a", "--consistency", "local")

@@ -94,7 +94,9 @@ def test_a_crowd_that_hangs_holds_up_neither_other_calls_nor_a_lock(start, proxy
 
 @queueing
 def test_waits_for_locks_hold_up_no_call(start, proxy):
-    hang = lambda it: it.wait_for_hangup(PATIENCE) if "/cas/" in it.path else it.forward()
+    def hang(it):
+        return it.wait_for_hangup(PATIENCE) if "/cas/" in it.path else it.forward()
+
     proxy.lasting_fault = hang
     for number in range(IN_FLIGHT_MAX + 1):
         start(call="lock", key=f"strong/{number}", ttl=600)

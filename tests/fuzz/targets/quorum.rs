@@ -86,7 +86,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         let config = config(store);
         let (register, ballot) = (config.register(&key()), proposal.ballot);
         let kinds = [
-            RequestKind::Prepare { register, ballot, known: None },
+            RequestKind::BoundedPrepare { register, ballot, known: None },
             RequestKind::Accept(register, Box::new(proposal.clone())),
             RequestKind::Read(register),
             RequestKind::Registers("strong/".into()),

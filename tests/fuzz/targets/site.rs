@@ -20,8 +20,8 @@ use kvs_core::model::{
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::release::PROTOCOLS;
 use kvs_core::proto::site::{
-    Chunk, HeldRecord, Hello, HubResponse, Inventory, Offer, Progress, PushResult, Release,
-    SessionEnd, SiteMessage, SiteRequest,
+    Chunk, HeldRecord, Hello, HubResponse, Inventory, Offer, Position, Progress, PushResult,
+    Release, SessionEnd, SiteMessage, SiteRequest, Slot, hash_offers,
 };
 use kvs_core::proto::wire;
 use kvs_runtime::config::Config;
@@ -134,6 +134,7 @@ impl World {
         let counters = Counters::new(&metrics, "site");
         let defaults = Config::defaults().expect("valid defaults");
         let (hub, runner) = Hub::new(HubParts {
+            links: kvs_cluster::HubLinks::default(),
             store: side.store.clone(),
             me: super::frame::member(),
             clock: Still::clock(2),
@@ -294,10 +295,30 @@ fn attacks(World { side, thief, honest, .. }: &World) -> Vec<Vec<SiteRequest>> {
         vec![
             Claim(claim.clone()),
             Finish { now: now(), ending: SessionEnd::Complete },
-            HasSeen(claim),
+            HasSeen(claim.clone()),
         ],
     ];
+    for run in claim {
+        let (offers, covered) = (vec![own("w/b", 1)], vec![Run(dots[0], dots[0]), run]);
+        let (hash, is_whole) = (hash_offers(&offers), true);
+        attacks.push(vec![SiteRequest::Unit { offers, hash, covered, is_whole, follows: false }]);
+    }
+    let epoch = side.store.feed().position().epoch;
+    attacks.push(vec![
+        SiteRequest::Position,
+        SiteRequest::Changes { since: Position { epoch, position: 0 }, with_values: true },
+    ]);
     for at in ["w/a", "r/a", "x/a", ".kvs/sites/w"] {
+        let offers = vec![own("w/b", 1), own(at, 2)];
+        let (covered, hash) = (vec![Run::up_to(offers[1].header.dot)], hash_offers(&offers));
+        let begin = SiteRequest::Begin {
+            slot: Slot::Ordered,
+            covered,
+            bytes: 1000,
+            is_whole: true,
+            quota_bytes_min: 0,
+        };
+        attacks.push(vec![begin, SiteRequest::Stage(offers), SiteRequest::Commit(hash)]);
         attacks.push(vec![Push(vec![own(at, 1)]), Fetch(key(at), Some(holding(at)), after)]);
     }
     for range in [below("r"), only(b"w"), "r".into().."r0".into(), ALL_KEYS] {

@@ -16,7 +16,7 @@ async fn json_bodies_are_parsed_strictly() {
         ("", "bad_json"),
         ("{", "bad_json"),
         ("{} {}", "bad_json"),
-        ("\u{feff}{}", "bad_json"),
+        ("\u{feff}\u{feff}{}", "bad_json"),
         ("[]", "bad_request"),
         ("null", "bad_request"),
         ("{}", "bad_request"),

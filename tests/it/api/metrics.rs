@@ -63,6 +63,33 @@ fn an_alert_fires_if_no_site_is_connected_for_longer_than_a_night() {
     finish(command, suite.to_string().as_bytes()).expect(0);
 }
 
+#[test]
+#[ignore = "needs promtool"]
+fn an_alert_names_a_site_that_is_a_day_behind_on_every_member() {
+    let Some(tool) = promtool() else { return };
+    let series = [("a", "off", 30), ("b", "off", 30), ("a", "night", 14), ("b", "night", 30)];
+    let series = series.map(|(member, site, hours)| {
+        json!({
+            "series": format!("kvs_site_behind_seconds{{instance='{member}',site='{site}'}}"),
+            "values": format!("{}+60x30", hours * 3600),
+        })
+    });
+    let test = json!({
+        "interval": "1m",
+        "input_series": series,
+        "promql_expr_test": [{
+            "expr": "count by (site) (ALERTS{alertname='KvsSiteBehind',alertstate='firing'})",
+            "eval_time": "20m",
+            "exp_samples": [{ "labels": "{site='off'}", "value": 1 }],
+        }],
+    });
+    let rules = fs::canonicalize("deploy/examples/grafana/alerts.yml").unwrap();
+    let mut command = Command::new(tool);
+    command.args(["test", "rules", "/dev/stdin"]);
+    finish(command, json!({ "rule_files": [rules], "tests": [test] }).to_string().as_bytes())
+        .expect(0);
+}
+
 /// Extracts the metric names from `text`.
 fn named(text: &str) -> BTreeSet<String> {
     let words = text.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'));

@@ -1,7 +1,7 @@
 //! The parts of a deployment that need no host. `tests/e2e/deploy` has the rest.
 
-use std::fs;
-use std::os::unix::fs::symlink;
+use std::fs::{self, Permissions};
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 
 use crate::support::command::{binary, clean, finish, on};
 use crate::support::{SOON, Testbed, ensure, eventually};
@@ -12,6 +12,8 @@ fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.conf");
     symlink(binary(), dir.path().join("kvs")).unwrap();
+    fs::write(dir.path().join("old"), "#!/bin/sh\necho kvs 0.4.0").unwrap();
+    fs::set_permissions(dir.path().join("old"), Permissions::from_mode(0o755)).unwrap();
     for (last_line, words) in [
         ("set sync.interval 10x", "`10x` is not a duration"),
         ("set sync.interval 1ms", "out of range"),
@@ -28,6 +30,7 @@ fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
         ("nat b 10.0.0.2", "list the node b before"),
         ("balancer a", "could pose as a"),
         ("site b 127.0.0.2", "kvs site add b"),
+        ("program old riscv64", "is older than 0.5.0"),
     ] {
         fs::write(&file, format!("program kvs\r\nnode a ::1\n{last_line}")).unwrap();
         let mut script = clean("deploy/cluster.sh");

@@ -115,19 +115,15 @@ async fn a_token_that_may_only_swap_or_only_write_can_hold_a_lock() {
 }
 
 #[tokio::test]
-async fn a_lock_excludes_those_of_earlier_releases() {
+async fn the_command_and_a_library_exclude_each_other() {
     let node = lone_node().await;
-    // The command of 0.4.0 names its process, and the libraries name their holder in text.
-    for holder in [r#""data":{"pid":7}"#, r#""text":"another""#] {
-        let take = format!(r#"{{"expected":{{"absent":true}},{holder},"ttl":"1h"}}"#);
-        let mut child = hold(&node, "strong/l", "5m", "echo started; cat").await;
-        node.client.post("/cas/strong/l", take.clone()).await.expect(412);
-        drop(child.stdin.take());
-        assert_eq!(ended(child).await.0, Some(0));
-        node.client.post("/cas/strong/l", take.clone()).await.expect(200);
-        on(&node, &["lock", "strong/l", "--wait", "100ms", "--", "true"]).expect(1);
-        node.client.delete("/kv/strong/l").await.expect(200);
-    }
+    let take = r#"{"expected":{"absent":true},"text":"another","ttl":"1h"}"#;
+    let mut child = hold(&node, "strong/l", "5m", "echo started; cat").await;
+    node.client.post("/cas/strong/l", take).await.expect(412);
+    drop(child.stdin.take());
+    assert_eq!(ended(child).await.0, Some(0));
+    node.client.post("/cas/strong/l", take).await.expect(200);
+    on(&node, &["lock", "strong/l", "--wait", "100ms", "--", "true"]).expect(1);
 }
 
 #[tokio::test]

@@ -38,7 +38,7 @@ fn command_line_errors_name_the_problem_and_the_fix() {
         (&["get", "a//b"], "", &["a//b", "empty segment"]),
         (&["put", "k", "v", "--ttl", "1w"], "", &["`1w` is not a duration", "ms, s, m, h or d"]),
         (&["put", "k", "@/no/file"], "", &["/no/file", "standard input"]),
-        (&["put", "k", "{", "--json"], "", &["not JSON", "omit --json"]),
+        (&["put", "k", "{", "--json"], "", &["not valid JSON", "omit --json"]),
         (&["cas", "k", "v", "--expect-timestamp", "now"], "", &["microseconds"]),
         (
             &["history", "k", "--restore", "yesterday"],

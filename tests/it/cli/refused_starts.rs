@@ -154,9 +154,8 @@ fn listed(dir: &Path) -> BTreeMap<OsString, (SystemTime, u64)> {
 async fn a_directory_or_a_backup_of_another_format() {
     let node = filled(&Testbed::alone()).await;
     let data = node.place.data_dir();
-    let older = ["an older version of kvs", "kvs export > data.ndjson"];
-    let newer = ["a newer version of kvs", "run that version"];
-    for (name, words) in [("db", older), ("db-99", newer), ("db-99.new", newer)] {
+    let words = ["another disk format", "run that version"];
+    for name in ["db", "db-7", "db-99", "db-99.new"] {
         let (ours, other) = (data.join(DATABASE_DIR), data.join(name));
         fs::rename(&ours, &other).expect("renamed");
         let before = (listed(&data), listed(&other));
@@ -167,7 +166,7 @@ async fn a_directory_or_a_backup_of_another_format() {
         fs::rename(&other, &ours).expect("renamed");
     }
     fs::create_dir(data.join("db-99")).expect("a newer one beside ours");
-    node.place.start_in_vain().failed(2, &newer);
+    node.place.start_in_vain().failed(2, &words);
     fs::remove_dir(data.join("db-99")).expect("removed");
     let ours = data.join(DATABASE_DIR);
     fs::rename(&ours, ours.with_extension("new")).expect("an interrupted repair in our format");

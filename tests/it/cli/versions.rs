@@ -200,7 +200,8 @@ async fn transactions() {
     on_with(&node, &["txn", "-"], twice.as_bytes()).failed(1, &["bad_request"]);
     on_with(&node, &["txn", "-"], b"{\"a\":1}").failed(1, &["unknown_field"]);
     for bad in ["", "{", r#"{"compare":[],"compare":[]}"#] {
-        on_with(&node, &["txn", "-"], bad.as_bytes()).failed(2, &["not valid JSON"]);
+        on_with(&node, &["txn", "-"], bad.as_bytes())
+            .failed(2, &["valid JSON", "nothing was sent"]);
     }
     on(&node, &["txn", "/nonexistent"]).failed(2, &["/nonexistent"]);
 }

@@ -133,13 +133,13 @@ async fn clients_of_a_site_reach_its_scope_and_nothing_else() {
     assert_eq!(events.next().await.expect("an event").data["key"], "config/b");
 
     for (method, path, body) in [
-        (Method::POST, "/cluster/leave", r#"{"name":"shop"}"#),
+        (Method::POST, "/cluster/leave", r#"{"name":"n1"}"#),
         (Method::GET, "/quorum", ""),
         (Method::PUT, "/quorum", r#"{"voters":["shop"],"init":true}"#),
         (Method::POST, "/access/revocations", r#"{"jti":"a"}"#),
     ] {
         let answer = client.send(method, path, &[], body).await.refused(501, "feature_disabled");
-        assert!(answer.text().contains("on a member"), "{}", answer.text());
+        assert!(answer.text().contains(" a member"), "{}", answer.text());
     }
 }
 

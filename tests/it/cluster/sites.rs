@@ -109,7 +109,7 @@ async fn a_site_is_added_rekeyed_removed_and_replaced() {
     hub.stop().await;
     let is_cut = |it: &Value| it["members"][0]["connected"] != true;
     until(other, "/cluster", is_cut).await;
-    on(other, &["site", "remove", "van"]).failed(0, &["n1 is not connected"]);
+    assert!(on(other, &["site", "remove", "van"]).expect(0).err.contains("n1 is not connected"));
     let lines = audited(&hub.place.data_dir(), "writes");
     let by_van = lines.iter().filter(|line| line["site"] == "van").map(|line| text(&line["key"]));
     assert_eq!(by_van.collect::<Vec<_>>(), ["van/a", "van/b"], "{lines:?}");

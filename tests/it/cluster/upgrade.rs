@@ -1,10 +1,8 @@
 //! An upgrade from the previous release and a rollback, under load.
 
-use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex};
 
 use reqwest::Method;
 use serde_json::json;
@@ -15,20 +13,12 @@ use crate::support::client::text;
 use crate::support::command::{Ended, binary, clean, finish, kvs, old_binary};
 use crate::support::fleet::{Follower, Source};
 use crate::support::{
-    Answer, Client, Events, Node, SOON, Testbed, counts_to, ensure, eventually, site, skip,
+    Client, Events, Node, SOON, Testbed, counts_to, ensure, eventually, site, skip,
 };
 
 const SCOPE: [&str; 6] = ["--read", "app", "--write", "data", "--write", "strong"];
-/// The place of the site with a follower, after the three members. The later sites stay behind.
+/// The place of the site with a follower, after the three members. The site after it stays behind.
 const SHOP: usize = 3;
-
-/// Counts the rounds of all clients.
-#[derive(Default)]
-struct Rounds {
-    begun: AtomicUsize,
-    /// Those in which a site abandoned a strong request.
-    abandoned: Mutex<BTreeSet<usize>>,
-}
 
 /// Clients of one node. In each round, they make every kind of request on keys of that round's own.
 struct Load {
@@ -37,31 +27,22 @@ struct Load {
 }
 
 impl Load {
-    fn start(node: &Node, rounds: &Arc<Rounds>) -> Self {
-        // A site of 0.1.0 abandons its strong requests when it finds a better hub, and refuses them
-        // between two hubs. Later releases hold them for the next hub.
-        let may_abandon = Some(&node.place.binary) == oldest_binary().as_ref();
+    fn start(node: &Node, rounds: &Arc<AtomicUsize>) -> Self {
         let stop = CancellationToken::new();
-        let run = |_| Self::run(node.client.clone(), may_abandon, rounds.clone(), stop.clone());
+        let run = |_| Self::run(node.client.clone(), rounds.clone(), stop.clone());
         Self { clients: (0..2).map(run).map(tokio::spawn).collect(), stop }
     }
 
-    async fn run(client: Client, may_abandon: bool, rounds: Arc<Rounds>, stop: CancellationToken) {
+    async fn run(client: Client, rounds: Arc<AtomicUsize>, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            let round = rounds.begun.fetch_add(1, Relaxed);
+            let round = rounds.fetch_add(1, Relaxed);
             let [local, strong] = folders(round);
-            use_keys(&client, &local).await.expect("a local request has an outcome");
+            use_keys(&client, &local).await;
             use_local_ranges(&client, &local).await;
             client.put(&format!("/kv/{local}/file"), file(round)).await.expect(201);
-            let use_strong_keys = async {
-                use_keys(&client, &strong).await?;
-                use_consul_lock(&client, &strong).await?;
-                increment(&client, "strong/count").await
-            };
-            if let Err(answer) = use_strong_keys.await {
-                assert!(may_abandon, "{answer}");
-                rounds.abandoned.lock().unwrap().insert(round);
-            }
+            use_keys(&client, &strong).await;
+            use_consul_lock(&client, &strong).await;
+            increment(&client, "strong/count").await;
         }
     }
 
@@ -71,32 +52,6 @@ impl Load {
             client.await.expect("no request fails");
         }
     }
-}
-
-trait Decided: Sized {
-    /// Asserts the status, or returns the error of a request that was abandoned.
-    fn decided(self, status: u16) -> Result<Self, String>;
-}
-
-impl Decided for Answer {
-    #[track_caller]
-    fn decided(self, status: u16) -> Result<Self, String> {
-        // Only a write that was sent has an unknown outcome. Consul's API gives 500 either way.
-        let is_abandoned = self.status >= 500
-            && [
-                "Outcome unknown",
-                "needs its hub for strong keys (it stopped answering)",
-                "needs its hub for strong keys (this site is not connected to a hub)",
-            ]
-            .iter()
-            .any(|error| self.text().contains(error));
-        if is_abandoned { Err(self.text()) } else { Ok(self.expect(status)) }
-    }
-}
-
-/// Returns the binary of 0.1.0, which only runs as a site.
-fn oldest_binary() -> Option<OsString> {
-    std::env::var_os("KVS_TEST_OLDEST_BIN")
 }
 
 fn folders(round: usize) -> [String; 2] {
@@ -113,55 +68,46 @@ fn file(round: usize) -> String {
     format!("{round:>10}").repeat(copies)
 }
 
-async fn increment(client: &Client, key: &str) -> Result<(), String> {
+async fn increment(client: &Client, key: &str) {
     let patch = r#"[{"op":"increment","path":""}]"#;
     let headers = [("content-type", "application/json-patch+json")];
-    client.send(Method::PATCH, &format!("/kv/{key}"), &headers, patch).await.decided(200)?;
-    Ok(())
+    client.send(Method::PATCH, &format!("/kv/{key}"), &headers, patch).await.expect(200);
 }
 
 /// Leaves what [`has_round`] expects.
-async fn use_keys(client: &Client, folder: &str) -> Result<(), String> {
+async fn use_keys(client: &Client, folder: &str) {
     let [count, gone, consul] = ["count", "gone", "consul"].map(|name| format!("{folder}/{name}"));
     let (path, cas) = (format!("/kv/{count}"), format!("/cas/{count}"));
-    let first = client.put_json(&path, "0").await.decided(201)?.uuid();
+    let first = client.put_json(&path, "0").await.expect(201).uuid();
     let swap = json!({"expected": {"uuid": first}, "data": 1});
-    let second = client.post_json(&cas, &swap).await.decided(200)?.json();
-    client.post_json(&cas, &swap).await.decided(412)?;
+    let second = client.post_json(&cas, &swap).await.expect(200).json();
+    client.post_json(&cas, &swap).await.expect(412);
     assert_eq!(second["swapped"], true);
-    let at = client.get(&format!("{path}?format=envelope")).await.decided(200)?.timestamp();
-    client
-        .post_json(&cas, &json!({"expected": {"timestamp": at}, "data": 2}))
-        .await
-        .decided(200)?;
-    increment(client, &count).await?;
-    client.post(&format!("/touch/{count}?ttl=1h"), "").await.decided(200)?;
-    match client.head(&path).await {
-        // It has no body that could give the reason.
-        answer if answer.status == 503 => return Err("a HEAD request got a 503".into()),
-        answer => answer.expect(200),
-    };
+    let at = client.get(&format!("{path}?format=envelope")).await.expect(200).timestamp();
+    client.post_json(&cas, &json!({"expected": {"timestamp": at}, "data": 2})).await.expect(200);
+    increment(client, &count).await;
+    client.post(&format!("/touch/{count}?ttl=1h"), "").await.expect(200);
+    client.head(&path).await.expect(200);
 
     let uuid = uuid::Uuid::now_v7().to_string();
     let once = [("if-none-match", "*"), ("idempotency-key", &uuid)];
     for _ in 0..2 {
-        client.send(Method::PUT, &format!("/kv/{gone}"), &once, "x").await.decided(201)?;
+        client.send(Method::PUT, &format!("/kv/{gone}"), &once, "x").await.expect(201);
     }
     let txn = json!({
         "compare": [{"key": count, "expected": {"data": 3}}],
         "success": [{"put": {"key": count, "data": 4}}, {"get": {"key": gone}}],
     });
-    client.post_json("/txn", &txn).await.decided(200)?;
-    client.delete(&format!("/kv/{gone}")).await.decided(200)?;
+    client.post_json("/txn", &txn).await.expect(200);
+    client.delete(&format!("/kv/{gone}")).await.expect(200);
 
     let create = format!("/v1/kv/{consul}?cas=0");
-    assert_eq!(client.put(&create, "old").await.decided(200)?.json(), true);
-    let read = client.get(&format!("/v1/kv/{consul}")).await.decided(200)?.json();
+    assert_eq!(client.put(&create, "old").await.expect(200).json(), true);
+    let read = client.get(&format!("/v1/kv/{consul}")).await.expect(200).json();
     let swap =
         json!({"Verb": "cas", "Key": consul, "Value": "bmV3", "Index": read[0]["ModifyIndex"]});
-    client.put_json("/v1/txn", json!([{"KV": swap}]).to_string()).await.decided(200)?;
-    client.get(&format!("/v1/kv/{folder}/?recurse")).await.decided(200)?;
-    Ok(())
+    client.put_json("/v1/txn", json!([{"KV": swap}]).to_string()).await.expect(200);
+    client.get(&format!("/v1/kv/{folder}/?recurse")).await.expect(200);
 }
 
 async fn use_local_ranges(client: &Client, folder: &str) {
@@ -173,22 +119,21 @@ async fn use_local_ranges(client: &Client, folder: &str) {
     client.get(&format!("/history/{folder}/count")).await.expect(200);
 }
 
-async fn use_consul_lock(client: &Client, folder: &str) -> Result<(), String> {
-    let session = client.put("/v1/session/create", r#"{"TTL":"1h"}"#).await.decided(200)?.json();
+async fn use_consul_lock(client: &Client, folder: &str) {
+    let session = client.put("/v1/session/create", r#"{"TTL":"1h"}"#).await.expect(200).json();
     let session = text(&session["ID"]);
-    client.put(&format!("/v1/session/renew/{session}"), "").await.decided(200)?;
+    client.put(&format!("/v1/session/renew/{session}"), "").await.expect(200);
     for verb in ["acquire", "release"] {
         let done = client.put(&format!("/v1/kv/{folder}/lock?{verb}={session}"), "").await;
-        assert_eq!(done.decided(200)?.json(), true);
+        assert_eq!(done.expect(200).json(), true);
     }
-    client.put(&format!("/v1/session/destroy/{session}"), "").await.decided(200)?;
-    Ok(())
+    client.put(&format!("/v1/session/destroy/{session}"), "").await.expect(200);
 }
 
 /// Checks the node's own copy.
-async fn has_round(node: &Node, round: usize, is_abandoned: bool) {
+async fn has_round(node: &Node, round: usize) {
     node.reads(&format!("/kv/{}/file", folders(round)[0]), &file(round)).await;
-    for folder in folders(round).into_iter().take(if is_abandoned { 1 } else { 2 }) {
+    for folder in folders(round) {
         let mode = if folder.starts_with("strong") { "?consistency=local" } else { "" };
         node.reads(&format!("/kv/{folder}/count{mode}"), "4").await;
         node.reads(&format!("/kv/{folder}/consul{mode}"), "new").await;
@@ -270,7 +215,7 @@ async fn replace_binary(mut node: Node, binary: &OsString) -> Node {
     node
 }
 
-async fn let_work(Rounds { begun, .. }: &Rounds) {
+async fn let_work(begun: &AtomicUsize) {
     counts_to("the clients work", begun, begun.load(Relaxed) + 10).await;
 }
 
@@ -281,24 +226,22 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
         return skip("an upgrade needs the previous release; run: tests/long.sh upgrade");
     };
     let builds @ [old, new] = &[old, binary()];
-    // A voter of 0.4.0 can take as long as this timeout to exit.
+    // The load must not fail on a busy machine.
     let testbed = Testbed::clustered().set("quorum.timeout", "20s");
     let cluster = testbed.running(old.clone()).cluster(3).await;
     let mut nodes = cluster.nodes;
     nodes[0].init_quorum().await;
     nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
-    let oldest = oldest_binary().map(|build| ("oldest", build));
-    for (name, build) in [("shop", old.clone()), ("behind", old.clone())].into_iter().chain(oldest)
-    {
+    for name in ["shop", "behind"] {
         let mut place = site::place(name, &site::add(&nodes[0], name, &SCOPE));
-        place.binary = build;
+        place.binary.clone_from(old);
         nodes.push(place.start().await);
         site::settled(&nodes[nodes.len() - 1]).await;
     }
     let source = Source::new(&[]);
     let follow = |shop: &Node| Follower::start(shop, shop.place.dir.join("live"), &[]);
     let mut follower = follow(&nodes[SHOP]);
-    let rounds = Arc::<Rounds>::default();
+    let rounds = Arc::<AtomicUsize>::default();
     let mut loads: Vec<_> = nodes.iter().map(|node| Load::start(node, &rounds)).collect();
 
     let steps = [(SHOP, new), (0, new), (1, new), (2, new), (1, old), (SHOP, old)];
@@ -324,13 +267,14 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
         load.finish().await;
     }
 
-    let abandoned = rounds.abandoned.lock().unwrap().clone();
-    let rounds = rounds.begun.load(Relaxed);
+    let rounds = rounds.load(Relaxed);
     for node in &nodes {
-        let count = node.client.get("/kv/strong/count").await.expect(200).text().parse().unwrap();
-        assert!((rounds - abandoned.len()..=rounds).contains(&count), "{count} of {rounds}");
+        assert_eq!(
+            node.client.get("/kv/strong/count").await.expect(200).text(),
+            rounds.to_string()
+        );
         for round in 0..rounds {
-            has_round(node, round, abandoned.contains(&round)).await;
+            has_round(node, round).await;
         }
         assert!(!node.log().contains("invalid message"), "{}", node.log());
     }
@@ -338,7 +282,7 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
         node.stop().await;
         kvs(["verify", "--data-dir", node.place.data_dir().to_str().unwrap()]).expect(0);
     }
-    println!("every node has what {rounds} rounds wrote; 0.1.0 abandoned {}", abandoned.len());
+    println!("every node has what {rounds} rounds wrote");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -348,18 +292,50 @@ async fn a_stopping_hub_hands_its_sites_over() {
     cluster.nodes[0].init_quorum().await;
     cluster.nodes[0].client.put_json("/kv/strong/count", "0").await.expect(201);
     let shop = site::start(&cluster.nodes[0], "shop", &SCOPE).await;
-    let rounds = Arc::<Rounds>::default();
+    let rounds = Arc::<AtomicUsize>::default();
     let mut load = Load::start(&shop, &rounds);
     let_work(&rounds).await;
     let is_hub = |node: &&mut Node| shop.log().contains(&format!("the hub {} at", node.place.name));
     cluster.nodes.iter_mut().find(is_hub).expect("it has a hub").stop().await;
     let_work(&rounds).await;
     load.finish().await;
-    shop.reads("/kv/strong/count", &rounds.begun.load(Relaxed).to_string()).await;
+    shop.reads("/kv/strong/count", &rounds.load(Relaxed).to_string()).await;
 }
 
-#[test]
-fn the_patch_for_recording_still_fits_the_source() {
-    let check = ["apply", "--check", "tests/fixtures/record.patch"];
-    assert!(Command::new("git").args(check).status().unwrap().success());
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn nodes_that_are_too_old_are_refused_and_deliver_their_writes_after_an_upgrade() {
+    let (Some(old), Some(too_old)) = (old_binary(), std::env::var_os("KVS_TEST_OLDEST_BIN")) else {
+        return skip("this needs two earlier releases; run: tests/long.sh upgrade");
+    };
+    let delivers = async |node: Node, hub: &Node| {
+        node.client.put("/kv/data/a", "unsent").await.expect(201);
+        hub.client.get("/kv/data/a").await.expect(404);
+        let _upgraded = replace_binary(node, &binary()).await;
+        hub.reads("/kv/data/a", "unsent").await;
+    };
+
+    let testbed = Testbed::clustered().running(old.clone());
+    let first = testbed.node("n1", &[]).await;
+    let second = testbed.running(too_old.clone()).node("n2", &[&first]).await;
+    second.serves().await;
+    let first = replace_binary(first, &binary()).await;
+    first.logs(&["different protocols", "through 0.5.0"]).await;
+    delivers(second, &first).await;
+
+    // The site needs a cluster of its own, since it could use the old member as its hub.
+    let hub = Testbed::clustered().running(old).node("n1", &[]).await;
+    let mut shop = site::place("shop", &site::add(&hub, "shop", &SCOPE));
+    shop.binary = too_old;
+    let shop = shop.start().await;
+    site::settled(&shop).await;
+    let hub = replace_binary(hub, &binary()).await;
+    eventually(SOON, "the office and the site say what to do", async || {
+        let said = [hub.client.get("/sites/shop").await.json(), shop.client.cluster().await];
+        let advises = said.iter().all(|it| it.to_string().contains("through 0.5.0"));
+        ensure(advises, || format!("{said:?}"))
+    })
+    .await;
+    site::away(&shop).await;
+    delivers(shop, &hub).await;
 }

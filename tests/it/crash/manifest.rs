@@ -1,23 +1,31 @@
-//! RocksDB must keep a file that its MANIFEST may name, which needs `deploy/release/rocksdb.patch`.
+//! RocksDB must keep a file that its MANIFEST may name.
 //!
-//! A node changes its options at moments that a test cannot choose, so this uses RocksDB directly.
+//! A node changes its options at moments that a test cannot choose, so this uses the engine directly.
 
+use std::path::Path;
 use std::process::Command;
 
-use rocksdb::{DB, Options};
+use kvs_store::engine::{Changes, Engine as _, Family};
+use kvs_store::rocks::{Rocks, RocksSettings};
 
 use crate::support::faults::{Errno, Failure, Faults};
-use crate::support::skip;
 
 /// Runs in a copy of this process whose system calls can fail.
 fn flush_and_change_an_option(dir: &str) {
-    let db = DB::open_default(dir).expect("a database");
-    db.put("key", "value").expect("a write");
-    if db.flush().is_ok() {
+    let rocks = Rocks::open_with(Path::new(dir), RocksSettings::OFFLINE).expect("a database");
+    let flush = |key: &[u8]| {
+        let mut changes = Changes::default();
+        changes.put(Family::Values, key, b"value");
+        rocks.commit(&changes).expect("a write");
+        rocks.flush()
+    };
+    // A small blob file counts as waste, which calls for another cutoff.
+    flush(b"a").expect("only the last calls fail");
+    if flush(b"b").is_ok() {
         // The MANIFEST's sync is then among the last calls.
-        return std::mem::forget(db);
+        return std::mem::forget(rocks);
     }
-    let _ = db.set_options(&[("blob_garbage_collection_age_cutoff", "0.5")]);
+    rocks.fit_to_disk();
 }
 
 #[test]
@@ -25,9 +33,6 @@ fn flush_and_change_an_option(dir: &str) {
 fn a_change_of_options_after_a_failed_sync_loses_no_file() {
     if let Ok(dir) = std::env::var("KVS_FAULTS_DIR") {
         return flush_and_change_an_option(&dir);
-    }
-    if option_env!("ROCKSDB_LIB_DIR").is_some() {
-        return skip("the prebuilt RocksDB is not patched; set KVS_ROCKSDB=source");
     }
     // Returns the number of calls, and the kind of the call that has failed.
     let run = |after, count| {
@@ -39,11 +44,11 @@ fn a_change_of_options_after_a_failed_sync_loses_no_file() {
         copy.args(["--ignored", "after_a_failed_sync_loses_no_file"]);
         let ended = copy.envs(faults.environment.clone()).output().expect("it runs");
         assert!(ended.status.success(), "{ended:?}");
-        let advice = "no damage; if the build is older than the patch, clean librocksdb-sys";
-        assert!(DB::open(&Options::default(), &dir).expect(advice).get("key").unwrap().is_some());
+        let rocks = Rocks::open_with(&dir, RocksSettings::OFFLINE).expect("no damage");
+        assert!(rocks.get(Family::Values, b"b").expect("no damage").is_some());
         Some((faults.calls(), faults.last()))
     };
     let Some((calls, _)) = run(0, 0) else { return };
-    let mut last_calls = (1..=5).filter_map(|back| run(calls - back, 1));
-    assert!(last_calls.any(|(_, kind)| kind == 's'), "no sync has failed");
+    let last_calls: Vec<_> = (1..=8).filter_map(|back| run(calls - back, 1)).collect();
+    assert!(last_calls.iter().any(|(_, kind)| *kind == 's'), "no sync has failed");
 }

@@ -1,36 +1,36 @@
-//! RocksDB must not resume by itself after a full disk, which needs `deploy/release/rocksdb.patch`.
-//! It can wait for ever while it does so, and then the database cannot be closed.
+//! RocksDB must not resume by itself after a full disk. It can wait for ever while it does so, and
+//! then the database cannot be closed.
 //!
-//! A node reopens its database at a moment that a test cannot choose, so this uses RocksDB directly.
+//! A node reopens its database at a moment that a test cannot choose, so this uses the engine directly.
 
+use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use rocksdb::{DB, Options};
+use kvs_store::engine::{Changes, Engine as _, Family};
+use kvs_store::rocks::{Rocks, RocksSettings};
 use tokio::process::Command;
 
+use crate::support::SOON;
 use crate::support::faults::{Errno, Failure, Faults};
-use crate::support::{SOON, skip};
 
 /// RocksDB pauses for a second after a failed flush, and would then begin to resume.
 const TIME_TO_RESUME: Duration = Duration::from_secs(3);
-/// How many of the last system calls fail in turn. They cover more than one flush.
-const CALLS: u64 = 32;
+/// How many of the last system calls fail in turn. They cover more than two flushes.
+const CALLS: u64 = 48;
 
 /// Runs in a copy of this process whose system calls can fail.
 async fn write_and_close(dir: &str) {
-    let mut options = Options::default();
-    options.create_if_missing(true);
-    options.set_atomic_flush(true);
-    // Each value fills a memtable, so the writes run while the value before is being flushed.
-    options.set_write_buffer_size(1 << 16);
-    options.set_disable_auto_compactions(true);
-    // Calls only fail below `dir`, and the sync of the database's own directory has to be among them.
-    let Ok(db) = DB::open(&options, format!("{dir}/db")) else { return };
-    if (0..4).any(|_| db.put("key", vec![0; 1 << 20]).is_err()) || db.flush().is_err() {
+    // Each value fills a memtable, so the writes stall while the values before are being flushed.
+    let settings = RocksSettings { buffer_bytes: 3 << 16, sync: false, ..RocksSettings::OFFLINE };
+    let Ok(rocks) = Rocks::open_with(&Path::new(dir).join("db"), settings) else { return };
+    let mut changes = Changes::default();
+    changes.put(Family::Records, b"key", &vec![0; 1 << 20]);
+    if (0..3).any(|_| rocks.commit(&changes).is_err()) || rocks.flush().is_err() {
         tokio::time::sleep(TIME_TO_RESUME).await;
+        let _ = (rocks.commit(&changes), rocks.flush());
     }
-    drop(db);
+    rocks.release();
 }
 
 #[tokio::test]
@@ -38,9 +38,6 @@ async fn write_and_close(dir: &str) {
 async fn a_database_can_be_closed_wherever_a_flush_has_run_out_of_space() {
     if let Ok(dir) = std::env::var("KVS_FAULTS_DIR") {
         return write_and_close(&dir).await;
-    }
-    if option_env!("ROCKSDB_LIB_DIR").is_some() {
-        return skip("the prebuilt RocksDB is not patched; set KVS_ROCKSDB=source");
     }
     let start = |after, count| {
         let home = tempfile::tempdir().expect("a directory");

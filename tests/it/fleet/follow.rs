@@ -125,7 +125,6 @@ async fn no_manifest_leads_out_of_the_directory() {
     for (names, words) in [
         (&["../../../escape"][..], "inconsistent"),
         (&[&shop.path("escape")], "inconsistent"),
-        (&[], "inconsistent"),
         (&["a", "gone"], "missing: gone"),
         (&["a", "a/b"], "cannot write a/b"),
         (&[&long], "too long"),

@@ -71,6 +71,8 @@ async fn a_follower_that_fails_or_dies_shows_everywhere() {
     fs::remove_dir_all(replaced.place.data_dir()).unwrap();
     site::rekey(&hub, "replaced", &mut replaced.place);
     let _replaced = replaced.restart().await;
+    shows(&hub, "replaced", "failing", "may be lost").await;
+    on(&hub, &["site", "set", "replaced", "--accept-loss"]).expect(0);
     for name in ["dead", "replaced"] {
         shows(&hub, name, "failing", "follower of app/ is not running").await;
     }
@@ -91,6 +93,24 @@ async fn a_follower_that_fails_or_dies_shows_everywhere() {
 
     on(&hub, &["del", &status]).expect(0);
     shows(&hub, "dead", "good", "").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_first_rollout_that_is_in_progress_is_no_alarm() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let site = site::start(&hub, "shop", &SHOP).await;
+    let (source, shop) = (Source::new(&[("v", "")]), Source::new(&[]));
+    let check = format!("until test -e {}; do sleep 0.1; done", shop.path("go"));
+    let _follower =
+        Follower::start(&site, shop.path("out"), &["--check", &check, "--timeout", "10m"]);
+    shows(&hub, "shop", "failing", "follower of app/ has failed").await;
+    source.apply(&hub, &[]).expect(0);
+    shows(&hub, "shop", "good", "").await;
+    assert_eq!(hub.client.get("/rollout/app").await.json()["sites"][0]["state"], "pending");
+    shop.write("go", "");
+    on(&hub, &["rollout", "app", "--wait", "5m"]).expect(0);
+    assert_eq!(hub.client.get("/sites/shop").await.json()["health"], "good");
 }
 
 #[tokio::test]
@@ -130,7 +150,6 @@ async fn an_edit_is_a_warning_until_a_new_version_or_a_request_undoes_it() {
     shop.write("out/current/added", "mine");
     let status = status_key(&site, "app");
     shows(&hub, "shop", "warning", &format!("`kvs get {status}` names it")).await;
-    // Older releases only look at the error.
     let report = hub.client.get(&format!("/kv/{status}")).await.json();
     assert_eq!((&report["edited"], &report["error"]), (&json!("conf"), &Value::Null));
     assert!(apply(&[]).contains("nothing differs"));

@@ -86,6 +86,64 @@ async fn each_layer_keeps_its_rules() {
     assert_eq!(current(), Some(common.files()));
 }
 
+#[tokio::test]
+async fn an_overlay_replaces_a_name_in_another_unicode_form() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    for (theirs, ours) in [("\u{fc}", "u\u{308}"), ("u\u{308}", "\u{fc}")] {
+        let spelled = |form: &str, files: &[(&str, &str)]| {
+            let source = Source::new(&[]);
+            for (name, text) in files {
+                source.write(&name.replace('X', form), text);
+            }
+            source
+        };
+        let shop = Source::new(&[]);
+        let follow = |own: &Source| {
+            own.apply_to(&node, "own", &[]).expect(0);
+            on(&node, &["follow", "app", &shop.path("out"), "--once", "--overlay", "own"])
+        };
+        spelled(theirs, &[("X.conf", "common"), ("X/a", "common")]).apply(&node, &[]).expect(0);
+        let own = spelled(ours, &[("X.conf", "own"), ("X/b", "own")]);
+        follow(&own).expect(0);
+        let wanted = spelled(theirs, &[("X.conf", "own"), ("X/a", "common"), ("X/b", "own")]);
+        assert_eq!(read_files(shop.path("out/current").as_ref()), Some(wanted.files()));
+
+        own.write(&format!("{theirs}.conf"), "twin");
+        assert!(follow(&own).expect(1).err.contains("Unicode form"));
+        assert!(follow(&spelled(ours, &[("X", "")])).expect(1).err.contains("is a file in own/"));
+    }
+}
+
+#[tokio::test]
+async fn a_hidden_change_reloads_nothing_until_the_overlay_is_emptied() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let (common, empty, shop) = (Source::new(&[("vat", "19")]), Source::new(&[]), Source::new(&[]));
+    let reload = format!("echo $(ls) $(cat *) >> {}", shop.path("loaded"));
+    let loaded = || {
+        let words = ["follow", "app", &shop.path("out"), "--once", "--trust-writers"];
+        on(&node, &[&words[..], &["--overlay", "own", "--reload", &reload]].concat()).expect(0);
+        fs::read_to_string(shop.path("loaded")).unwrap()
+    };
+    common.apply(&node, &[]).expect(0);
+    Source::new(&[("vat", "7")]).apply_to(&node, "own", &[]).expect(0);
+    assert_eq!(loaded(), "vat 7\n");
+    common.write("vat", "20");
+    common.apply(&node, &[]).expect(0);
+    assert_eq!(loaded(), "vat 7\n");
+
+    empty.apply_to(&node, "own", &[]).failed(2, &["is empty", "--allow-empty"]);
+    on(&node, &["apply", &empty.path("typo"), "own", "--allow-empty"]).failed(2, &["typo"]);
+    empty.apply_to(&node, "own", &["--allow-empty"]).expect(0);
+    assert_eq!(loaded(), "vat 7\nvat 20\n");
+    let again = empty.apply_to(&node, "own", &["--allow-empty"]).expect(0).text();
+    assert!(again.contains("nothing differs"), "{again}");
+
+    // An earlier follower has left its draft behind.
+    shop.write("out/.versions/draft/stale", "");
+    empty.apply(&node, &["--allow-empty"]).expect(0);
+    assert_eq!(loaded(), "vat 7\nvat 20\n\n");
+}
+
 async fn statuses_are_true_for_either_prefix(testbed: Testbed, has_old_hub: bool) {
     // An older hub only gets the outcome.
     let reason = |words| if has_old_hub { "see the follower's log" } else { words };

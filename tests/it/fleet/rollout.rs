@@ -41,7 +41,7 @@ async fn only_a_sites_own_report_on_this_very_apply_counts() {
     assert!(text.ends_with("1 runs A, 1 is pending, 1 is away\n"), "{text}");
     rollout(&["--site", "one"]).expect(0);
     follow(&two, "true").await;
-    rollout(&["--ignore-away"]).expect(0);
+    rollout(&[]).expect(0);
     assert_eq!(hub.client.get("/rollouts").await.json(), json!({ "prefixes": ["app"] }));
 
     for label in ["B", "A"] {
@@ -208,4 +208,44 @@ async fn only_a_site_that_was_away_before_an_apply_is_excused() {
     assert!(ended.failed(1, &["waiting for 1 site"]).text().contains("may have cut it off"));
     on(&hub, &["rollout", "app", "--ignore-away", "--site", "well,off"]).expect(0);
     only_off(&["--ignore-away"]).failed(1, &["waiting for 1 site"]);
+}
+
+#[tokio::test]
+async fn a_site_that_has_never_connected_is_named_but_not_awaited() {
+    let hub = Testbed::clustered().node("n1", &[]).await;
+    let source = Source::new(&[("v", "1")]);
+    site::add(&hub, "boxed", &["--read", "app"]);
+    fails(apply(hub.url(), &source, &["--wait", "300ms"]), "timed out waiting for 1 site").await;
+    let _shop = shop(&hub, "one", "true").await;
+    let text = apply(hub.url(), &source, &["--wait", "2m"]).await.unwrap().expect(0).text();
+    assert!(text.contains("boxed  it has never connected"), "{text}");
+    let named = ["--wait", "300ms", "--site", "one,boxed"];
+    fails(apply(hub.url(), &source, &named), "timed out waiting for 1 site").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_command_outlives_the_loss_of_its_first_connection() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let source = Source::new(&[("v", "1")]);
+    let dir = source.path("");
+    for (words, status, said) in [
+        (&["apply", &dir, "app"][..], 0, ""),
+        (&["apply", &dir, "app", "--wait", "1m"], 1, "knows of no site"),
+        (&["rollout", "app", "--wait", "1m"], 1, "knows of no site"),
+    ] {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let target = node.url().trim_start_matches("http://").to_owned();
+        tokio::spawn(async move {
+            drop(listener.accept().await);
+            while let Ok((mut from, _)) = listener.accept().await {
+                let mut to = tokio::net::TcpStream::connect(&target).await.unwrap();
+                tokio::spawn(
+                    async move { tokio::io::copy_bidirectional(&mut from, &mut to).await },
+                );
+            }
+        });
+        let ended = kvs([&["--url", &url], words].concat()).expect(status);
+        assert!(ended.err.contains(said), "{}", ended.err);
+    }
 }

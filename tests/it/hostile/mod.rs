@@ -2,8 +2,10 @@
 //! descriptors and other local users.
 
 mod browsers;
+mod costs;
 mod crowds;
 mod descriptors;
+mod downloads;
 mod floods;
 mod garbage;
 mod leftovers;

@@ -62,6 +62,11 @@ pub const KEY_FORMS: &[KeyForm] = &[
     (READ, ANY, Status, "POST /rollout/$DIR", ""),
     (READ, ANY, Status, "GET /superseded/$DIR", ""),
     (WRITE, ANY, Status, "DELETE /superseded/$KEY?uuid=$UUID", ""),
+    (READ, ANY, Status, "GET /log/$DIR", ""),
+    (READ, ANY, Status, "GET /complete/$DIR", ""),
+    (WRITE, LOCAL, Status, "POST /log/$DIR", "1"),
+    (WRITE, LOCAL, Status, "POST /txn", r#"{"success":[{"append":{"prefix":"$DIR","data":1}}]}"#),
+    (WRITE, LOCAL, Status, "POST /ack", r#"{"keys":["$DIR/n@0000000000000001-0000000001-000000000000"]}"#),
 
     (WRITE, ANY, Change, "PUT /kv/$KEY", "1"),
     (WRITE, ANY, Change, "PUT /kv/$NEW?ttl=1h", "1"),

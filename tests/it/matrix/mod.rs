@@ -239,6 +239,7 @@ impl Caller {
         }
         let works = match effect {
             _ if !zone.has_keys() => !is_refusal(answer),
+            _ if is_for_members(cell.form.3) && text.contains("this node is a site") => true,
             Effect::Value => zone.has_value_in(&text),
             Effect::Name | Effect::Filtered => zone.has_name_in(&text),
             Effect::Change => answer.status < 300,
@@ -255,6 +256,10 @@ impl Caller {
 
 fn is_refusal(answer: &Answer) -> bool {
     [401, 403].contains(&answer.status)
+}
+
+fn is_for_members(request: &str) -> bool {
+    ["GET /log/", "GET /complete/", "POST /ack"].iter().any(|it| request.starts_with(it))
 }
 
 /// Whether a site would have its hub run this request, if its keys are strong.
@@ -375,11 +380,13 @@ async fn every_route_has_a_form() {
     let node = Guarded::new().await;
     let mut lacking = BTreeSet::new();
     let mut routes = 0;
-    for (base, file) in [("", "mod.rs"), ("/v1", "consul/mod.rs")] {
+    for (base, file) in [("", "mod.rs"), ("", "openapi/endpoints.rs"), ("/v1", "consul/mod.rs")] {
         let source = fs::read_to_string(format!("src/server/http/{file}")).unwrap();
-        // Every string in these files that starts with a slash is a route.
+        // Up to the descriptions, every string in these files that starts with a slash is a route.
+        let source = source.split("\nconst IF_MATCH").next().unwrap();
         let paths = source.split("(\"/").skip(1).filter_map(|rest| rest.split('"').next());
         for path in paths.filter(|path| !path.starts_with("{*")) {
+            let path = path.trim_end_matches("/{key}").trim_end_matches("/{prefix}");
             let path = format!("{base}/{}", path.replace("{name}", "nobody"));
             for method in [Method::GET, Method::PUT, Method::POST, Method::PATCH, Method::DELETE] {
                 let route = format!("{method} {path}");

@@ -121,6 +121,7 @@ fn are_same(a: &[Operation], b: &[Operation]) -> bool {
 pub fn brief(operations: &[Operation]) -> String {
     let brief = |operation: &Operation| match operation {
         Operation::Get(key) => format!("get {key}"),
+        Operation::Append(folder, _) => format!("append to {folder}"),
         Operation::Write(key, Change::Delete) => format!("delete {key}"),
         Operation::Write(key, Change::Patch(_)) => format!("patch {key}"),
         Operation::Write(key, Change::Touch(lifetime)) => format!("touch {key} {lifetime:?}"),

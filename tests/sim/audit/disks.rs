@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use kvs_core::model::ancestry::Causality;
-use kvs_core::model::{Content, Dot, Header, Key, NodeId, Timestamp, Version};
+use kvs_core::model::causality::Causality;
+use kvs_core::model::{Content, Dot, Header, Key, NodeId, SiteScope, Timestamp, Version};
 use tokio::time::Instant;
 
 use super::superseded::Loss;
 use super::{Audit, RecordId, Rules, described, id};
+use crate::consistency::Breach;
 use crate::disk::{Commit, Salvage};
 
 /// A write as first committed on its origin.
@@ -74,6 +75,9 @@ impl Audit {
                 self.follow_change(&commit, key, header.as_ref());
             }
             self.check_report_count(&commit, before);
+            if let Err(Breach { key, what }) = self.consistency.follow(&commit) {
+                self.violated(Some(&key), &what);
+            }
         }
     }
 
@@ -353,5 +357,8 @@ impl Audit {
         self.txns.disk_lost(slot);
         self.restored.extend(replay.steps.values().filter_map(|steps| steps.last()?.holds));
         self.replays[slot] = replay;
+        let held = |key: &Key| Some((key.clone(), self.current(slot, key)?.clone()));
+        let records = self.replays[slot].steps.keys().filter_map(held).collect();
+        self.consistency.disk_replaced(slot, &records, SiteScope::default());
     }
 }

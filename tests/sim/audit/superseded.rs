@@ -1,7 +1,7 @@
 //! Derives the superseded-write reports that each commit must contain from the disk's history, and
 //! checks that the node produces exactly those.
 
-use kvs_core::model::ancestry::Causality;
+use kvs_core::model::causality::Causality;
 use kvs_core::model::{Content, Header, Key, Record};
 use kvs_store::{Causal, Superseded, SupersededPage};
 

@@ -4,15 +4,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::{Cluster, SECOND, with_cluster, with_older_nodes};
+use super::{Cluster, SECOND, with_cluster, with_settings};
 use crate::topology::{Location, Rate, Topology};
+use kvs_runtime::config::Config;
 
-const CONTACT: Duration = Duration::from_secs(20);
+pub const CONTACT: Duration = Duration::from_secs(20);
 /// Long enough for both ends to give up the connection.
-const APART: Duration = Duration::from_secs(41);
+pub const APART: Duration = Duration::from_secs(41);
 
 /// A mesh whose last node is on a slow link.
-fn with_slow_member(nodes: usize, rate: Rate) -> Topology {
+pub fn with_slow_member(nodes: usize, rate: Rate) -> Topology {
     let mut locations = vec![Location::default(); nodes];
     locations[nodes - 1] = Location { rate: Some(rate), ..Location::default() };
     Topology { locations }
@@ -102,13 +103,14 @@ fn a_slow_member_that_is_behind_four_peers_receives_the_data_once() {
     }
 }
 
-/// An older peer gets large values only in sessions, so one starts as soon as the last has ended.
+/// Each session outlasts the sync interval, so the next one starts as soon as it has ended.
 #[test]
 fn a_requested_sync_gets_its_turn_between_the_sessions_of_a_busy_writer() {
     let (rate, bytes) = (Rate::kbit(1_000, SECOND), 100_000);
+    let only_sessions = |it: &mut Config| (it.sync.push, it.sync.interval) = (false, SECOND / 4);
     let askers: [&[usize]; 3] = [&[0], &[1], &[0, 1]];
     for (writer, askers) in [0, 1].into_iter().flat_map(|writer| askers.map(|it| (writer, it))) {
-        with_older_nodes(&[1], 2, with_slow_member(2, rate), async |cluster| {
+        with_settings(only_sessions, 2, with_slow_member(2, rate), async |cluster| {
             let write = async |cluster: &mut Cluster| {
                 cluster.put(writer, bytes).await;
                 sleep(rate.time(bytes)).await;

@@ -3,7 +3,7 @@
 //! A key's version may fall only for the reasons in [`Audit::check_fall`], and nothing that a node
 //! has replaced may return to it. So once all copies are equal, the greatest write has remained.
 //! Reports are records too, and so they cannot get lost on their way to the members either. The
-//! auditor never reads a context.
+//! auditor never reads a context. [`Consistency`] checks transactions and the order of writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,6 +15,7 @@ use uuid::Uuid;
 
 use super::{Counts, SECOND};
 use crate::clock::SimClock;
+use crate::consistency::{Breach, Consistency};
 use crate::disk::{Commit, Journal};
 use crate::timeline::Timeline;
 use crate::world::World;
@@ -82,6 +83,7 @@ pub struct Seat {
 pub struct Audit {
     pub timeline: Timeline,
     pub counts: Counts,
+    pub consistency: Consistency,
     pub seats: BTreeMap<usize, Seat>,
     /// Every scope that each site has been given.
     pub granted: BTreeMap<NodeId, Vec<SiteScope>>,
@@ -120,15 +122,17 @@ impl Audit {
     pub fn new(World { plan, nodes, start, .. }: &World) -> Self {
         let mut timeline = Timeline::new(*start);
         timeline.add(None, format!("{plan:?}"));
+        let journal = nodes[0].disk.host.journal.clone();
         Self {
             timeline,
+            consistency: Consistency::new(plan.founders, plan.nodes, journal.clone()),
             counts: Counts::new(),
             seats: BTreeMap::new(),
             granted: BTreeMap::new(),
             thief: None,
             copied: BTreeSet::new(),
             may_drop_early: false,
-            journal: nodes[0].disk.host.journal.clone(),
+            journal,
             nodes: plan.nodes,
             member_clocks: nodes[..plan.founders].iter().map(|node| node.clock.clone()).collect(),
             clock_drift_max: plan.clock_drift_max,
@@ -172,6 +176,9 @@ impl Audit {
                     }
                 }
                 self.fates.insert(key.clone(), fate);
+            }
+            if let Err(Breach { key, what }) = self.consistency.follow(&commit) {
+                self.violated(Some(&key), &what);
             }
         }
     }
@@ -376,8 +383,14 @@ impl Audit {
         require(is_reported || has_left || !is_own, "a write is lost in silence")
     }
 
-    /// Records that a disk was damaged or swapped, and now has these records.
-    pub fn disk_replaced(&mut self, slot: usize, mut records: BTreeMap<Key, Header>) {
+    /// Records that a disk was damaged or swapped, and now has these records and serves this scope.
+    pub fn disk_replaced(
+        &mut self,
+        slot: usize,
+        mut records: BTreeMap<Key, Header>,
+        served: SiteScope,
+    ) {
+        self.consistency.disk_replaced(slot, &records, served);
         self.count("replaced disks");
         self.may_drop_early = true;
         self.copied.extend(self.seats.get(&slot).map(|seat| seat.id));

@@ -117,17 +117,19 @@ fn slow_link(kbit: u32) -> Location {
     Location { rate: Some(Rate::kbit(kbit, SECOND / 4)), ..Location::default() }
 }
 
-/// Such values are small enough to be pushed, but the link cannot keep up with them.
+/// Such values are small enough to be pushed, but the link cannot keep up with them. A site's flag
+/// waits for them, because its small writes arrive in order.
 #[test]
 fn a_flag_overtakes_a_burst_of_files() {
-    for writer in [HUB, SITE] {
+    let burst = Rate::kbit(1_000, SECOND / 4).time(400 * 8_000);
+    for (writer, wait) in [(HUB, Duration::ZERO), (SITE, burst)] {
         in_virtual_time(1, async {
             let mut pair = Pair::start(slow_link(1_000)).await;
             for _ in 0..400 {
                 pair.put(writer, 8_000).await;
             }
             let flag = pair.put(writer, 2).await;
-            pair.check_spread(&flag, Instant::now(), 3 * SECOND).await;
+            pair.check_spread(&flag, Instant::now(), wait + 3 * SECOND).await;
         });
     }
 }

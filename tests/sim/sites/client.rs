@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvs_core::model::{ContentType, Key};
+use kvs_core::model::{ContentType, Key, Prefix, Tags};
 use kvs_core::proto::site::PART_BYTES;
 use kvs_store::{Change, Lifetime, Operation, Store, Txn, Write};
 use rand::rngs::StdRng;
@@ -35,6 +35,8 @@ impl Client {
             }
             if self.rng.random_bool(self.load.txns) {
                 self.write_many().await;
+            } else if self.rng.random_bool(self.load.txns / 10.0) {
+                self.delete_prefix().await;
             } else if self.may_write(&key) {
                 let (key, change) = (key.clone(), self.draw_change());
                 let _ = self
@@ -50,13 +52,24 @@ impl Client {
         !*self.syncing.borrow() && self.store.site().scope().is_none_or(|scope| scope.writes(key))
     }
 
+    async fn delete_prefix(&mut self) {
+        let name = *pick(&mut self.rng, &PREFIXES);
+        if self.may_write(&Key::parse(name).expect("a key")) {
+            let prefix = Prefix::parse(name).expect("a prefix");
+            let _ = self.store.delete_range(prefix, Tags::Any, 1_000).await;
+        }
+    }
+
     async fn write_many(&mut self) {
         let mut keys: Vec<_> = (0..2 + self.load.keys / 4).map(|_| self.draw_key()).collect();
         keys.sort();
         keys.dedup();
         keys.retain(|key| self.may_write(key));
-        let success =
-            keys.into_iter().map(|key| Operation::Write(key, self.draw_put(0.0))).collect();
+        let write = |key| {
+            let is_delete = self.rng.random_bool(0.2);
+            Operation::Write(key, if is_delete { Change::Delete } else { self.draw_put() })
+        };
+        let success = keys.into_iter().map(write).collect();
         let (compare, failure) = (Vec::new(), Vec::new());
         let _ = self
             .store
@@ -80,12 +93,12 @@ impl Client {
         } else if self.rng.random_bool(0.3) {
             Change::Delete
         } else {
-            self.draw_put(self.load.large)
+            self.draw_put()
         }
     }
 
-    fn draw_put(&mut self, large: f64) -> Change {
-        let bytes_max = if self.rng.random_bool(large) { 5 * PART_BYTES } else { 200 };
+    fn draw_put(&mut self) -> Change {
+        let bytes_max = if self.rng.random_bool(self.load.large) { 5 * PART_BYTES } else { 200 };
         let mut body = vec![0; self.rng.random_range(0..bytes_max)];
         self.rng.fill_bytes(&mut body);
         Change::put(ContentType::octet_stream(), body.into(), self.draw_lifetime())

@@ -20,7 +20,7 @@ use crate::disk::Disk;
 use crate::plan::{HOUR_US, YEAR_US, pick};
 
 #[derive(Clone, Debug)]
-enum Event {
+pub enum Event {
     Cut {
         these: Vec<usize>,
         those: Vec<usize>,
@@ -156,30 +156,56 @@ fn draw(fleet: &Fleet, rng: &mut StdRng, kind: u32) -> Vec<(Duration, Event)> {
     }
 }
 
+/// The faults that are yet to come, and the copies of disks that they need.
+pub struct Agenda {
+    events: Vec<(Instant, Event)>,
+    pub copies: BTreeMap<usize, Disk>,
+}
+
+impl Agenda {
+    /// Draws faults for the plan's duration.
+    pub fn draw(fleet: &Fleet, rng: &mut StdRng) -> Self {
+        // Each seed favours a few kinds of fault, so that some runs stress them heavily.
+        let favourites: [u32; 4] = std::array::from_fn(|_| rng.random_range(0..KINDS));
+        let mut agenda = Self { events: Vec::new(), copies: BTreeMap::new() };
+        for _ in 0..rng.random_range(2..30) {
+            let kind = if rng.random_bool(0.6) {
+                *pick(rng, &favourites)
+            } else {
+                rng.random_range(0..KINDS)
+            };
+            let begin = fleet.plan.lasting.mul_f64(rng.random());
+            for (after, event) in draw(fleet, rng, kind) {
+                agenda.add(begin + after, event);
+            }
+        }
+        agenda
+    }
+
+    pub fn add(&mut self, after: Duration, event: Event) {
+        self.events.push((Instant::now() + after, event));
+    }
+
+    /// Takes the next event, if it is due.
+    pub fn due(&mut self) -> Option<Event> {
+        self.events.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
+        self.events.pop_if(|(at, _)| *at <= Instant::now()).map(|(_, event)| event)
+    }
+
+    pub fn carry_out(&mut self, fleet: &mut Fleet, event: Event) {
+        fleet.report(format!("{event:?}"));
+        for (after, next) in act(fleet, &mut self.copies, event) {
+            self.add(after, next);
+        }
+    }
+}
+
 /// Runs faults for the plan's duration.
 pub async fn trouble(fleet: &mut Fleet, mut rng: StdRng) {
-    let (start, lasting) = (Instant::now(), fleet.plan.lasting);
-    // Each seed favours a few kinds of fault, so that some runs stress them heavily.
-    let favourites: [u32; 4] = std::array::from_fn(|_| rng.random_range(0..KINDS));
-    let mut agenda = Vec::new();
-    for _ in 0..rng.random_range(2..30) {
-        let kind = if rng.random_bool(0.6) {
-            *pick(&mut rng, &favourites)
-        } else {
-            rng.random_range(0..KINDS)
-        };
-        let begin = start + lasting.mul_f64(rng.random());
-        agenda.extend(
-            draw(fleet, &mut rng, kind).into_iter().map(|(after, event)| (begin + after, event)),
-        );
-    }
-    let mut copies = BTreeMap::new();
-    while start.elapsed() < lasting {
-        agenda.sort_by_key(|(at, _)| std::cmp::Reverse(*at));
-        if let Some((_, event)) = agenda.pop_if(|(at, _)| *at <= Instant::now()) {
-            fleet.report(format!("{event:?}"));
-            let next = act(fleet, &mut copies, event).into_iter();
-            agenda.extend(next.map(|(after, event)| (Instant::now() + after, event)));
+    let (start, mut agenda) = (Instant::now(), Agenda::draw(fleet, &mut rng));
+    while start.elapsed() < fleet.plan.lasting {
+        if let Some(event) = agenda.due() {
+            agenda.carry_out(fleet, event);
         }
         fleet.pass(STEP).await;
     }

@@ -150,6 +150,9 @@ impl Fleet {
     }
 
     pub fn install(&mut self, slot: usize, install: Install) {
+        if self.installs.iter().any(|(other, it)| *other != slot && it.join.id == install.join.id) {
+            self.audit.consistency.note_clone(install.join.id);
+        }
         self.audit.seats.insert(slot, Seat { id: install.join.id, scopes: vec![Arc::default()] });
         self.installs.insert(slot, install);
     }
@@ -185,7 +188,7 @@ impl Fleet {
             self.start_site(slot);
         }
         if let Some(salvage) = self.nodes[slot].disk.take_loss() {
-            self.audit.disk_replaced(slot, salvage.records);
+            self.audit.disk_replaced(slot, salvage.records, self.nodes[slot].disk.served_scope());
         }
         self.start_clients_of(slot);
     }
@@ -235,7 +238,7 @@ impl Fleet {
         if is_lost_by_site {
             repair(&disk, &Clock::from_source(host.clock)).expect("the disk is good");
         }
-        self.audit.disk_replaced(slot, disk.records());
+        self.audit.disk_replaced(slot, disk.records(), disk.served_scope());
         self.nodes[slot].disk = Arc::new(disk);
     }
 
@@ -254,6 +257,7 @@ impl Fleet {
     fn look(&mut self) {
         for (slot, SiteUp { site, up, last_hub }) in &mut self.sites {
             let scope = up.store.site().scope().expect("it is a site");
+            self.audit.consistency.note_scope(*slot, &scope);
             let scopes = &mut self.audit.seats.get_mut(slot).expect("it has a seat").scopes;
             *scopes = vec![scope.clone(), scopes[0].clone()];
             let before = &scopes[1];
@@ -271,6 +275,12 @@ impl Fleet {
                 if last_hub.replace(hub).is_some() {
                     self.audit.count("changes of hub");
                 }
+            }
+        }
+        for (slot, Install { join, .. }) in &self.installs {
+            for record in self.hubs.values().filter_map(|it| it.record(SiteNumber::within(join.id)))
+            {
+                self.audit.consistency.note_scope(*slot, &record.scope);
             }
         }
         self.audit.follow_commits();

@@ -11,13 +11,14 @@ use kvs_cluster::site::{Health, SiteChange};
 use kvs_core::model::{ContentType, Key, SiteNumber};
 use kvs_store::{Change, Lifetime, StorageError, Write};
 use rand::rngs::StdRng;
-use rand::{RngExt, SeedableRng};
+use rand::{Rng, RngExt, SeedableRng};
 use tower::ServiceExt as _;
 
 use super::SECOND;
 use super::fleet::{Fleet, scope};
 use crate::plan::{DAY, HOUR_US, Plan, pick};
 use crate::regressions;
+use crate::topology::{Location, Rate, Topology};
 use crate::world::in_virtual_time;
 
 const MINUTE: u32 = 60;
@@ -187,4 +188,67 @@ async fn judge(fleet: &Fleet, slot: usize, fault: Option<Fault>, second: u32) {
 #[ignore = "slow"]
 fn the_office_sees_the_truth() {
     crate::many::play_seeds(0..4, play);
+}
+
+const NO_FILES: &str = r#""no files""#;
+
+/// Starts a hub, and a site in slot 1 that can download 8 kB a second.
+async fn start_slow_site() -> Fleet {
+    let slow = Location { rate: Some(Rate::kbit(64, SECOND)), ..Location::default() };
+    let topology = Topology { locations: vec![Location::default(), slow] };
+    let plan = Plan { founders: 1, topology, tombstones_kept: DAY, ..regressions::plan(2, []) };
+    let mut fleet = Fleet::found(Plan { clock_drift_max: MINUTE * SECOND, ..plan }).await;
+    fleet.add_site(1, &[0], false).await;
+    fleet.until("it is up to date", |it| it.sites[&1].site.status().is_up_to_date).await;
+    fleet.pass(10 * SECOND).await;
+    fleet
+}
+
+/// Lets time pass while the follower runs, and returns the site's health after each second.
+async fn observe(fleet: &mut Fleet, seconds: u32) -> Vec<Health> {
+    let mut seen = Vec::new();
+    for second in 0..seconds {
+        if second % 10 == 9 {
+            send_heartbeat(fleet, 1);
+        }
+        fleet.pass(SECOND).await;
+        seen.push(fleet.hubs[&0].site("s1").await.expect("the disk is good").health());
+    }
+    seen
+}
+
+#[test]
+fn a_follower_is_not_failing_while_its_files_arrive() {
+    in_virtual_time(1, async {
+        let fleet = &mut start_slow_site().await;
+        report(fleet, 1, NO_FILES);
+        let mut body = vec![0; 500_000];
+        fleet.rng.fill_bytes(&mut body);
+        let change = Change::put(ContentType::octet_stream(), body.into(), Lifetime::Unbounded);
+        let key = Key::parse("config/file").expect("a key");
+        let write = Write { key, change, conditions: Vec::new(), uuid: None };
+        fleet.store(0).expect("it is up").write(write).await.expect("the disk is good");
+        assert_eq!(observe(fleet, MINUTE).await, [Health::Good; MINUTE as usize]);
+        // Nothing more arrives, and the follower still has no files.
+        assert_eq!(observe(fleet, MINUTE).await.pop(), Some(Health::Failing));
+    });
+}
+
+#[test]
+fn an_alarm_outlasts_a_restart_but_not_its_cause() {
+    in_virtual_time(1, async {
+        let fleet = &mut start_slow_site().await;
+        report(fleet, 1, NO_FILES);
+        assert_eq!(observe(fleet, MINUTE).await.pop(), Some(Health::Failing));
+        fleet.kill(1);
+        fleet.start(1);
+        assert!(!observe(fleet, MINUTE).await.contains(&Health::Good));
+        // Each round is at another moment between the site's regular checks.
+        for _ in 0..5 {
+            report(fleet, 1, "null");
+            assert_eq!(observe(fleet, 1).await, [Health::Good]);
+            report(fleet, 1, NO_FILES);
+            assert_eq!(observe(fleet, MINUTE).await.pop(), Some(Health::Failing));
+        }
+    });
 }

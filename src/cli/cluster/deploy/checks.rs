@@ -13,6 +13,11 @@ use crate::offline::identity::check_name;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::certificate;
 
+/// A rolling upgrade would split the members into two groups that cannot sync.
+pub(super) const TOO_OLD: &str = "runs a release before 0.5.0, which cannot sync with this one; first \
+                                  upgrade all members to 0.5.0, with the script and the kvs of that \
+                                  release";
+
 /// Why a command must leave a host alone, and how to go on.
 pub(super) enum Objection {
     /// The keys may be out of date, so no host may get them.
@@ -167,8 +172,8 @@ impl<'a> Host<'a> {
                 "may be the host that was stolen under this name. The present {name} was installed \
                  on {ssh}; correct the inventory. A new machine needs a new name"
             )
-        } else if cluster.is_some() && self.facts.version.starts_with("kvs 0.1.") {
-            "runs kvs 0.1.0; first upgrade it to 0.2.0, with the script of that release".to_owned()
+        } else if cluster.is_some() && self.facts.is_too_old() {
+            TOO_OLD.to_owned()
         } else if cluster.is_none() || cluster == keys.cluster() {
             return None;
         } else if keys.cluster().is_none() {

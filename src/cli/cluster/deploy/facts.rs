@@ -8,7 +8,8 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{Files, RECORD, checksum};
-use crate::cluster::{manage, site};
+use crate::cluster::manage;
+use crate::words::format_prefixes;
 use kvs_client::api::manifest::MANIFEST_HEAD;
 use kvs_client::api::sites::{SiteStatus, Sites};
 use kvs_client::api::{Cluster, Envelope, QuorumStatus};
@@ -53,6 +54,8 @@ pub(super) struct Site {
     pub away_since: Option<String>,
     /// Its scope, hubs and key.
     pub access: String,
+    /// Whether its release [`is_too_old`], as of its last contact.
+    pub is_too_old: bool,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -64,6 +67,8 @@ pub(super) struct NodeFacts {
     pub members: Vec<String>,
     /// The members that it has a connection to.
     pub connected: Vec<String>,
+    /// The running members whose release [`is_too_old`].
+    pub too_old: Vec<String>,
     /// What `kvs status` warns about.
     pub warnings: Vec<String>,
 }
@@ -83,7 +88,18 @@ impl Quorum {
     }
 }
 
+/// Whether a node of this version shares no protocol with this release.
+pub(super) fn is_too_old(version: &str) -> bool {
+    let number = version.trim_start_matches("kvs ");
+    ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|release| number.starts_with(release))
+}
+
 impl Facts {
+    /// Whether the binary or the running node [`is_too_old`]. They differ during an update.
+    pub(super) fn is_too_old(&self) -> bool {
+        is_too_old(&self.version) || self.node.as_ref().is_some_and(|it| is_too_old(&it.version))
+    }
+
     /// Returns `None` unless the output is complete.
     pub(super) fn parse(answer: &str) -> Option<Self> {
         let mut facts = Self::default();
@@ -155,20 +171,22 @@ impl Facts {
 
 impl Site {
     fn of(site: SiteStatus) -> Self {
+        let is_too_old = site.software.as_deref().is_some_and(is_too_old);
         let SiteStatus { name, public_key, read, write, mut hubs, state, last_contact_at, .. } =
             site;
-        let (read, write) = (site::format_prefixes(&read), site::format_prefixes(&write));
+        let (read, write) = (format_prefixes(&read), format_prefixes(&write));
         hubs.sort();
         let hubs = hubs.join(", ");
         let access = format!("read: {read}; write: {write}; hubs: {hubs}; key: {public_key}");
         let away_since = (state != "connected").then(|| last_contact_at.unwrap_or_default());
-        Self { name, away_since, access }
+        Self { name, away_since, access, is_too_old }
     }
 }
 
 impl NodeFacts {
     fn of(cluster: &Cluster) -> Self {
-        let others = || manage::peers(cluster);
+        let others = || cluster.peers();
+        let too_old = others().filter(|it| it.state.is_up() && is_too_old(&it.software));
         let warnings = manage::warnings(cluster).into_iter().filter(|(_, text)| !text.is_empty());
         Self {
             cluster: cluster.cluster_id,
@@ -177,6 +195,7 @@ impl NodeFacts {
             is_ready: cluster.node.unready.is_none(),
             members: others().map(|it| it.name.clone()).collect(),
             connected: others().filter(|it| it.connected).map(|it| it.name.clone()).collect(),
+            too_old: too_old.map(|it| it.name.clone()).collect(),
             warnings: warnings.map(|(label, text)| format!("{label}: {text}")).collect(),
         }
     }

@@ -2,7 +2,7 @@
 # Runs on a host, as root: ACTION RECORD URL PATIENCE [ARGUMENT...]
 #
 # RECORD is the checksum of the record that the plan expects here, or `-` for an action that changes
-# nothing. Files arrive on stdin, as a tar archive. The node and its binary may be those of 0.2.0.
+# nothing. Files arrive on stdin, as a tar archive. The node and its binary may be those of 0.5.0.
 set -euo pipefail
 action=$1 expected=$2 url=$3 patience=$4
 shift 4
@@ -79,7 +79,10 @@ show_log() { journalctl -u kvs -n "$1" --no-pager --output cat; }
 # --- files ----------------------------------------------------------------------------------------
 
 # place FROM TO [OPTION...]: the node never reads half a file, not even after a power cut.
-place() { install "${@:3}" "$1" "$2.new" && sync "$2.new" && mv "$2.new" "$2"; }
+place() { draft "$@" && mv "$2.new" "$2"; }
+
+# draft FROM TO [OPTION...]: writes TO.new, which is removed on exit so that it cannot keep a disk full.
+draft() { trash+=("$2.new") && install "${@:3}" "$1" "$2.new" && sync "$2.new"; }
 
 # A look must not see a step that is still moving files. The caller opens the lock as descriptor 7.
 files_lock=/run/kvs-files.lock
@@ -109,19 +112,27 @@ put_files() {
     sync /etc/kvs /etc/kvs/keys
 } 7>"$files_lock"
 
-put_program() {
+draft_program() {
     [[ -e $work/kvs ]] || return 0
-    install -m 755 "$work/kvs" "$program.new"
-    "$program.new" --version >/dev/null || { rm "$program.new" && fail "the new binary does not run here"; }
-    sync "$program.new"
-    mv "$program.new" "$program"
+    draft "$work/kvs" "$program" -m 755 || fail "cannot write $program"
+    "$program.new" --version >/dev/null || fail "the new binary does not run here"
+}
+
+switch_program() { [[ ! -e $work/kvs ]] || mv "$program.new" "$program"; }
+
+put_program() {
+    draft_program
+    switch_program
 }
 
 keep_release() {
     local file
-    mkdir "$work/before"
-    for file in "${release[@]}"; do [[ ! -e $file ]] || cp -p "$file" "$work/before"; done
-    mv "$work/before" "$before"
+    # $work may be on another file system, and a move from there could stop halfway.
+    trash+=("$before.new")
+    rm -rf "$before.new"
+    mkdir "$before.new"
+    for file in "${release[@]}"; do [[ ! -e $file ]] || cp -p "$file" "$before.new"; done
+    mv "$before.new" "$before"
     sync -f "$before"
 }
 
@@ -132,7 +143,9 @@ undo_release() {
     touch "$stale"
     for file in "${release[@]}"; do
         kept=$before/${file##*/}
-        if [[ -e $kept ]]; then cp -p "$kept" "$file.new" && mv "$file.new" "$file"; else rm -f "$file"; fi
+        trash+=("$file.new")
+        if [[ -e $kept ]]; then cp -p "$kept" "$file.new" && mv "$file.new" "$file"; else rm -f "$file"; fi ||
+            fail "cannot put $file back"
     done
     mv "$before" "$work/undone"
 }
@@ -301,9 +314,10 @@ do_start() {
 do_update() {
     [[ $1 == false ]] || await --restartable || fail "the node was not restarted"
     undo_release
+    draft_program
     keep_release
     touch "$stale"
-    put_program
+    switch_program
     put_files
     if restart && await "${@:2}" && do_https; then
         mv "$before" "$work/proven"
@@ -350,7 +364,7 @@ do_uninstall() {
     [[ ! -d $data ]] || find "$data/" -xdev -mindepth 1 -delete
     # These go first, or a rerun would take a missing credential for a change by hand.
     rm -f /etc/kvs/{deployment.json,gossip.key}
-    rm -rf "$unit" "$program"{,.before} "$stale" "$before" "$left" "$cleared" /run/kvs /etc/kvs
+    rm -rf "$unit" "$program" "$stale" "$before" "$left" "$cleared" /run/kvs /etc/kvs
     service daemon-reload
     rmdir "$data" /var/lib/kvs/backups /var/lib/kvs 2>/dev/null || true
     if [[ -e /var/lib/kvs ]]; then

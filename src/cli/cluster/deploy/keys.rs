@@ -6,8 +6,7 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use rustls::RootCertStore;
-use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::CertificateDer;
 use rustls::server::WebPkiClientVerifier;
 use rustls::sign::CertifiedKey;
 use uuid::Uuid;
@@ -18,11 +17,11 @@ use crate::cluster::inventory::Node;
 use crate::error::{CliError, Result};
 use crate::offline::identity::{CHAIN, check_name, hosts_in, new_secret};
 use crate::offline::{files, token};
-use kvs_core::model::Timestamp;
 use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE};
+use kvs_core::model::{Timestamp, pem};
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::system::GossipKey;
-use kvs_runtime::certificate::files::provider;
+use kvs_runtime::certificate::files::{parse_private_key, provider};
 use kvs_runtime::certificate::{self, ca_expiry};
 use kvs_runtime::clock::{Clock, unix_time};
 
@@ -203,8 +202,8 @@ impl Keys {
         let damaged = |name: &str| refusal(format!("{}{name} is damaged", self.place));
         certificate::describe_all(self.require(CA)?).map_err(|_| damaged(CA))?;
         for name in self.token_keys().map(|key| format!("{key}.pub.pem")) {
-            let blocks = pem::parse_many(self.text(&name)).unwrap_or_default();
-            if !matches!(blocks.as_slice(), [only] if only.tag() == "PUBLIC KEY") {
+            let blocks = pem::blocks(self.text(&name)).unwrap_or_default();
+            if !matches!(blocks.as_slice(), [only] if only.label == "PUBLIC KEY") {
                 return Err(damaged(&name));
             }
             if !name.chars().all(|c| c == ' ' || c.is_ascii_graphic()) {
@@ -254,8 +253,8 @@ impl Keys {
     /// Whether peers accept the node's certificate, and a renewal is not due or would not help.
     fn is_certificate_current(&self, name: &str, clock: &Clock) -> Option<bool> {
         let chain = parse_certificates(self.text(&format!("{name}.pem")));
-        let key = PrivateKeyDer::from_pem_slice(self.text(&format!("{name}-key.pem")).as_bytes());
-        CertifiedKey::from_der(chain.clone(), key.ok()?, &provider()).ok()?;
+        let key = parse_private_key(self.text(&format!("{name}-key.pem")))?;
+        CertifiedKey::from_der(chain.clone(), key, &provider()).ok()?;
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(parse_certificates(self.text(CA)));
         let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), provider());
@@ -452,6 +451,6 @@ impl Keys {
     }
 }
 
-fn parse_certificates(pem: &str) -> Vec<CertificateDer<'static>> {
-    CertificateDer::pem_slice_iter(pem.as_bytes()).flatten().collect()
+fn parse_certificates(text: &str) -> Vec<CertificateDer<'static>> {
+    pem::decode(text, "CERTIFICATE").into_iter().flatten().map(Into::into).collect()
 }

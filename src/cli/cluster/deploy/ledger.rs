@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::Files;
 use crate::cluster::inventory::Node;
+use kvs_core::model::pem;
 use kvs_core::proto::secret::Secret;
 use kvs_runtime::certificate;
 
@@ -75,18 +76,18 @@ pub(super) fn credentials(files: &Files, node: &str) -> Credentials {
     };
     for (path, text) in files {
         // A credential is the same in any file, and however its text is wrapped.
-        let blocks = || pem::parse_many(text).unwrap_or_default().into_iter();
+        let blocks = || pem::blocks(text).unwrap_or_default().into_iter();
         if path == "ca.pem" {
             for block in blocks() {
-                let subject = certificate::subject(block.contents());
-                add(block.contents(), Credential::Ca { subject });
+                let subject = certificate::subject(&block.der);
+                add(&block.der, Credential::Ca { subject });
             }
         } else if let Some(file) = path.strip_prefix("keys/") {
             for block in blocks() {
-                add(block.contents(), Credential::TokenKey { file: file.to_owned() });
+                add(&block.der, Credential::TokenKey { file: file.to_owned() });
             }
         } else if let ("node.pem", Some(own)) = (path.as_str(), blocks().next()) {
-            add(own.contents(), Credential::Certificate { node: node.to_owned() });
+            add(&own.der, Credential::Certificate { node: node.to_owned() });
         } else if let ("gossip.key", Ok(secret)) = (path.as_str(), Secret::parse(text)) {
             add(
                 secret.to_text().as_bytes(),

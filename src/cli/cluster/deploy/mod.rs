@@ -127,8 +127,8 @@ enum Command {
 }
 
 impl Order {
-    /// In 0.2.0, `--force` said so. Refusing that would let the next line of an operator's script give
-    /// the stolen host new keys.
+    /// `--force` says so too. Refusing it would let the next line of an operator's script give the
+    /// stolen host new keys.
     fn declares_theft(&self) -> bool {
         matches!(self.command, Command::Remove | Command::RotateCerts)
             && (self.stolen || self.force)

@@ -4,8 +4,10 @@
 //! wins. The import stops at the first error without rolling back, and is safe to run again.
 
 mod changed;
-mod source;
+pub(crate) mod ignored;
+pub(crate) mod source;
 pub(crate) mod tree;
+pub(crate) mod unicode;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -49,9 +51,9 @@ const AFTER_HELP: &str = r#"Examples:
 When importing a directory, each regular file becomes a key, with a content type based on its
 extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
 with `..` are skipped, as is anything that is not world-readable unless you pass --private. `.git`
-is left out, and so is any file that .gitignore, .ignore or .kvsignore matches. If a .json file is
-invalid, or a file is only a Git LFS pointer, nothing is imported. To also delete the keys of files
-that are gone, use `kvs apply`.
+is left out, and so is any file that .gitignore, .ignore or .kvsignore matches. Nothing is imported
+if an ignore file cannot be read, a .json file is invalid, or a file is only a Git LFS pointer. To
+also delete the keys of files that are gone, use `kvs apply`.
 
 In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It can also have
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)

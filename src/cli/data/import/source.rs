@@ -2,6 +2,7 @@
 //!
 //! The thread is never joined, because standard input may stay open forever.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::Path;
@@ -11,13 +12,14 @@ use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::Import;
-use super::tree::walk;
+use super::tree::{WalkError, walk};
 use crate::data::lines::{ImportLine, numbered_lines, parse_end_marker};
+use crate::data::write::checked_file;
 use crate::error::{CliError, Result};
-use crate::fleet::is_site;
 use crate::words::count;
 use kvs_client::api::manifest::is_head;
-use kvs_core::model::{Key, Prefix, quoted};
+use kvs_core::model::text::{Decoded, without_mark};
+use kvs_core::model::{Key, NodeId, Prefix, SiteNumber, quoted};
 use kvs_server::ops::consul::is_reserved;
 
 /// Maximum number of records to read ahead.
@@ -71,13 +73,17 @@ pub(super) fn spawn_reader(args: &Import) -> Result<mpsc::Receiver<SourceEvent>>
     let (to, found) = mpsc::channel(READ_AHEAD_MAX);
     let Import { from, prefix, private, first_line, .. } = args.clone();
     match open(&from)? {
-        Some(input) => std::thread::spawn(move || read_lines(input, &prefix, first_line, &to)),
+        Some(input) => {
+            std::thread::spawn(move || read_lines(input, &from, &prefix, first_line, &to))
+        }
         None if first_line > 1 => {
             return Err(CliError::usage("--from cannot be used when importing a directory"));
         }
         None => {
-            let checked = walk(&from, private).flatten().try_for_each(|file| {
-                file.check_not_lfs_pointer(&from).and_then(|()| file.check(&from))
+            let checked = walk(&from, private).try_for_each(|entry| match entry {
+                Ok(file) => file.check_not_lfs_pointer(&from).and_then(|()| file.check(&from)),
+                Err(WalkError::Entry(_)) => Ok(()),
+                Err(WalkError::Rules(why)) => Err(why),
             });
             checked.map_err(|why| CliError::Usage(format!("nothing was imported: {why}")))?;
             std::thread::spawn(move || read_tree(&from, private, &prefix, &to))
@@ -88,7 +94,8 @@ pub(super) fn spawn_reader(args: &Import) -> Result<mpsc::Receiver<SourceEvent>>
 
 fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<SourceEvent>) {
     for entry in walk(root, private) {
-        let found = match entry.and_then(|file| with_prefix(prefix, file.record)) {
+        let keyed = |record| with_prefix(prefix, decoded(record)?);
+        let found = match entry.and_then(|it| keyed(it.record).map_err(WalkError::Entry)) {
             Ok(record) if is_head(&record.key) => {
                 SourceEvent::Skipped(format!("key {}: {UNTRUSTED}", quoted(record.key.as_str())))
             }
@@ -96,7 +103,11 @@ fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Sour
                 InputPosition { name: format!("key {}", quoted(record.key.as_str())), line: None },
                 record,
             ),
-            Err(reason) => SourceEvent::Skipped(reason),
+            Err(WalkError::Entry(reason)) => SourceEvent::Skipped(reason),
+            Err(WalkError::Rules(why)) => SourceEvent::Failed(
+                InputPosition { name: "an ignore file".to_owned(), line: None },
+                CliError::Usage(why),
+            ),
         };
         if to.blocking_send(found).is_err() {
             return;
@@ -104,8 +115,23 @@ fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Sour
     }
 }
 
-fn read_lines(input: impl Read, prefix: &Prefix, first: u64, to: &mpsc::Sender<SourceEvent>) {
-    let read = for_each_record(input, first, |line, text| {
+/// Replaces the value of a JSON file with the text that has passed the check.
+fn decoded(record: ImportLine) -> Result<ImportLine, String> {
+    let value = match checked_file(Path::new(record.key.as_str()), &record.value)? {
+        Cow::Borrowed(part) => record.value.slice_ref(part),
+        Cow::Owned(text) => text.into(),
+    };
+    Ok(ImportLine { value, ..record })
+}
+
+fn read_lines(
+    input: impl Read,
+    from: &Path,
+    prefix: &Prefix,
+    first: u64,
+    to: &mpsc::Sender<SourceEvent>,
+) {
+    let read = for_each_record(input, from, first, |line, text| {
         let record = with_prefix(prefix, ImportLine::parse(text)?)?;
         let name = format!("line {line} (key {})", quoted(record.key.as_str()));
         let found = if is_reserved(&record.key) {
@@ -135,18 +161,26 @@ fn is_from_member(line: &[u8]) -> bool {
     serde_json::from_slice(line).is_ok_and(|Line { origin }| !is_site(origin))
 }
 
+/// Whether the node that has accepted a write is a site.
+pub(crate) fn is_site(origin: Uuid) -> bool {
+    SiteNumber::of_node(NodeId::from_u128(origin.as_u128())).is_some()
+}
+
 /// Calls `each` with the number and text of every record line, starting at line `first`, and checks
 /// the counts in end markers. On error, returns the line number and the problem.
 fn for_each_record(
     input: impl Read,
+    from: &Path,
     first: u64,
     mut each: impl FnMut(u64, &[u8]) -> Result<(), String>,
 ) -> Result<(), (u64, String)> {
+    let name = if from.as_os_str() == "-" { Path::new("standard input") } else { from };
     let mut records = 0;
-    for (line, text) in numbered_lines(BufReader::new(input)) {
-        let text = text.map_err(|error| (line, error.to_string()))?;
-        match parse_end_marker(&text) {
-            // Several exports may be concatenated.
+    for (line, text) in numbered_lines(BufReader::new(Decoded::new(BufReader::new(input)))) {
+        let text = text.map_err(|error| (line, format!("{}: {error}", name.display())))?;
+        // Several exports may be concatenated, each with its own mark and its own end.
+        let text = without_mark(&text);
+        match parse_end_marker(text) {
             Some(items) if items == records => records = 0,
             Some(items) => {
                 let problem = format!("the export should have {items} records but has {records}");
@@ -155,7 +189,7 @@ fn for_each_record(
             None => {
                 records += 1;
                 if line >= first {
-                    each(line, &text).map_err(|problem| (line, problem))?;
+                    each(line, text).map_err(|problem| (line, problem))?;
                 }
             }
         }

@@ -9,10 +9,11 @@ use std::fs::{self, File};
 use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc;
 
-use ignore::{DirEntry, WalkBuilder};
+use walkdir::{DirEntry, WalkDir};
 
+use super::ignored::{IgnoreRules, Kind};
+use super::unicode::normal_path;
 use crate::data::lines::{ImportLine, ImportedLifetime};
 use crate::data::write::{VALUE_BYTES_MAX, check_file, guess_type};
 use crate::error::Result;
@@ -24,6 +25,7 @@ const OTHERS_MAY_ENTER: u32 = 0o001;
 const USE_PRIVATE: &str = "use --private to include it";
 const LFS_POINTER_START: &[u8] = b"version https://git-lfs.github.com/spec/";
 const LFS_POINTER_BYTES_MAX: usize = 1024;
+const APPLE_DOUBLE_START: [u8; 4] = [0, 5, 0x16, 7];
 
 /// Neither a repository nor its rules are content.
 const NEVER_SENT: [&str; 7] = [".git", ".hg", ".jj", ".svn", ".gitignore", ".ignore", ".kvsignore"];
@@ -55,70 +57,91 @@ impl TreeFile {
     }
 }
 
-/// Yields each file under `root` that is not ignored, in name order, or why it cannot be used.
-pub(crate) fn walk(root: &Path, private: bool) -> impl Iterator<Item = Result<TreeFile, String>> {
-    walk_by(root, private, true, |_| true)
+pub(crate) enum WalkError {
+    /// An entry cannot be used. The walk goes on without it.
+    Entry(String),
+    /// An ignore file cannot be used. The walk ends, because any further file may be a secret.
+    Rules(String),
 }
 
-/// Like [`walk`], but it only visits the relative paths that are wanted, and obeys only `.kvsignore`.
+/// Yields each file under `root` that is not ignored, in name order, or why it cannot be used.
+pub(crate) fn walk(
+    root: &Path,
+    private: bool,
+) -> impl Iterator<Item = Result<TreeFile, WalkError>> {
+    walk_by(root, private, Kind::ALL, |_| true)
+}
+
+/// Like [`walk`], but it obeys only `.kvsignore`, and only visits the relative paths whose
+/// [`normal_path`] is wanted.
 pub(crate) fn walk_selected(
     root: &Path,
     private: bool,
-    is_wanted: impl Fn(&Path) -> bool + Send + Sync + 'static,
-) -> impl Iterator<Item = Result<TreeFile, String>> {
-    walk_by(root, private, false, is_wanted)
+    is_wanted: impl Fn(&Path) -> bool,
+) -> impl Iterator<Item = Result<TreeFile, WalkError>> {
+    walk_by(root, private, &[Kind::Kvs], is_wanted)
 }
 
 fn walk_by(
     root: &Path,
     private: bool,
-    obeys_others: bool,
-    is_wanted: impl Fn(&Path) -> bool + Send + Sync + 'static,
-) -> impl Iterator<Item = Result<TreeFile, String>> {
-    let is_in_git =
-        root.canonicalize().is_ok_and(|it| it.ancestors().any(|dir| dir.join(".git").exists()));
-    let (skip, skipped) = mpsc::channel();
-    // The walker would take `-` for standard input.
-    let root = if root == Path::new("-") { Path::new("./-") } else { root };
-    let mut builder = WalkBuilder::new(root);
-    builder.standard_filters(obeys_others).hidden(false).parents(is_in_git);
-    builder.require_git(is_in_git).git_global(obeys_others && is_in_git);
-    builder.add_custom_ignore_filename(".kvsignore").sort_by_file_name(Ord::cmp);
-    let top = root.to_owned();
-    builder.filter_entry(move |entry| {
-        let why = if is_never_sent(entry.file_name())
-            || !entry.path().strip_prefix(&top).is_ok_and(&is_wanted)
-        {
-            return false;
-        } else if has_two_leading_dots(entry) {
-            "name begins with `..`".to_owned()
-        } else if is_dir(entry) && !private && !is_world_accessible(entry.path()) {
-            format!("private directory ({USE_PRIVATE})")
-        } else {
-            return true;
-        };
-        // The receiver lives as long as the walk.
-        let _ = skip.send(Err(format!("{}: {why}", entry.path().display())));
-        false
-    });
-    let visit = move |entry: Result<DirEntry, ignore::Error>| match entry {
-        // A directory has an error if its ignore file is malformed.
-        Ok(entry) if entry.depth() == 0 || is_dir(&entry) => Some(Err(entry.error()?.to_string())),
-        Ok(entry) => Some(
-            read(root, &entry, private).map_err(|why| format!("{}: {why}", entry.path().display())),
-        ),
-        Err(error) => Some(Err(error.to_string())),
-    };
-    let items = builder.build().map(visit).chain([None]);
-    items.flat_map(move |item| skipped.try_iter().chain(item).collect::<Vec<_>>())
+    kinds: &'static [Kind],
+    is_wanted: impl Fn(&Path) -> bool,
+) -> impl Iterator<Item = Result<TreeFile, WalkError>> {
+    let mut entries = WalkDir::new(root).min_depth(1).sort_by_file_name().into_iter();
+    let mut rules = Some(IgnoreRules::new(root, kinds));
+    std::iter::from_fn(move || {
+        loop {
+            let Ok(usable) = rules.as_mut()? else {
+                return rules.take()?.err().map(|why| Err(WalkError::Rules(why)));
+            };
+            let entry = match entries.next()? {
+                Ok(entry) => entry,
+                Err(error) => return Some(Err(WalkError::Entry(error.to_string()))),
+            };
+            let (path, is_dir) = (entry.path(), entry.file_type().is_dir());
+            let below = path.strip_prefix(root).unwrap_or(path);
+            let is_excluded = usable.excludes(below, is_dir).unwrap_or_else(|why| {
+                rules = Some(Err(why));
+                true
+            });
+            let outcome = if is_excluded
+                || is_never_sent(entry.file_name())
+                || is_apple_double(&entry)
+                || !is_wanted(&normal_path(below))
+            {
+                None
+            } else if has_two_leading_dots(&entry) {
+                Some(Err("name begins with `..`".to_owned()))
+            } else if !is_dir {
+                Some(read(root, &entry, private))
+            } else if private || is_world_accessible(path) {
+                continue;
+            } else {
+                Some(Err(format!("private directory ({USE_PRIVATE})")))
+            };
+            if is_dir {
+                entries.skip_current_dir();
+            }
+            if let Some(outcome) = outcome {
+                let name = path.display();
+                return Some(outcome.map_err(|why| WalkError::Entry(format!("{name}: {why}"))));
+            }
+        }
+    })
+}
+
+/// Whether this is the `._NAME` in which macOS keeps the attributes of `NAME` on other file systems.
+fn is_apple_double(entry: &DirEntry) -> bool {
+    let mut start = [0; 4];
+    entry.file_name().as_encoded_bytes().starts_with(b"._")
+        && entry.file_type().is_file()
+        && File::open(entry.path()).and_then(|mut file| file.read_exact(&mut start)).is_ok()
+        && start == APPLE_DOUBLE_START
 }
 
 fn is_never_sent(name: &OsStr) -> bool {
     NEVER_SENT.iter().any(|it| name == *it)
-}
-
-fn is_dir(entry: &DirEntry) -> bool {
-    entry.file_type().is_some_and(|it| it.is_dir())
 }
 
 /// True for `..data` and `..2026_11_27_12_00_00.123`.
@@ -214,7 +237,8 @@ mod tests {
         for item in walk(root, private) {
             match item {
                 Ok(line) => taken.push(line.record.key.to_string()),
-                Err(reason) => left.push(reason),
+                Err(WalkError::Entry(reason)) => left.push(reason),
+                Err(WalkError::Rules(why)) => panic!("{why}"),
             }
         }
         (taken, left)

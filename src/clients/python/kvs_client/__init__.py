@@ -5,6 +5,8 @@ A `str` is stored as text, `bytes` as they are, and anything else as JSON. All t
 
 from .aio import AsyncClient, AsyncWatch
 from .client import Client
+from .complete import Completeness, SiteBehind
+from .consumer import AsyncConsumer, Consumer, Gap, LogEntry
 from .error import Error
 from .lock import Lock
 from .mirror import Mirror
@@ -13,14 +15,20 @@ from .watch import Change, Watch
 
 __all__ = [
     "AsyncClient",
+    "AsyncConsumer",
     "AsyncWatch",
     "Change",
     "Client",
+    "Completeness",
+    "Consumer",
     "Entry",
     "Error",
+    "Gap",
     "Lock",
+    "LogEntry",
     "Mirror",
     "Revision",
+    "SiteBehind",
     "Swap",
     "Version",
     "Watch",

@@ -7,8 +7,10 @@ import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from .calls import Calls
+from .consumer import AsyncConsumer, LogReader, OnGap
 from .interrupt import Interrupt
 from .lock import Lock
 from .mirror import Mirror
@@ -48,6 +50,7 @@ class AsyncClient(Calls):
         urls = parse_urls(url)
         self._driver = AsyncioDriver(tls_context(urls, ca))
         super().__init__(Nodes(urls, Token(token, token_file), self._driver, timeout, retry_for))
+        self._log_readers: WeakSet[LogReader] = WeakSet()
 
     async def update(
         self,
@@ -69,6 +72,20 @@ class AsyncClient(Calls):
         """Like `Client.watch`. Use this with `async for`, or with `async with` to start the watch
         before you iterate."""
         return AsyncWatch(Reader(self._nodes, prefix, changes_only))
+
+    def consume(
+        self,
+        prefix: str,
+        *,
+        gap_wait: float | None = None,
+        on_gap: OnGap | None = None,
+        follow: bool = True,
+    ) -> AsyncConsumer:
+        """Like `Client.consume`. Use this with `async with` and `async for`. `on_gap` may be an
+        `async` function."""
+        reader = LogReader(self._nodes, prefix, gap_wait, on_gap, follow)
+        self._log_readers.add(reader)
+        return AsyncConsumer(reader)
 
     async def mirror(self, prefix: str) -> Mirror:
         """Like `Client.mirror`. The mirror's `get` and `all` never block, but its `is_connected`
@@ -104,8 +121,13 @@ class AsyncClient(Calls):
 
     async def close(self) -> None:
         """Like `Client.close`. The end of an `async with` block closes the client too."""
-        self._nodes.is_closed = True
-        await self._driver.close()
+        try:
+            # A consumer does not learn at once that its `async for` loop was left.
+            for reader in [*self._log_readers]:
+                await reader.leave()
+        finally:
+            self._nodes.is_closed = True
+            await self._driver.close()
 
     async def __aenter__(self) -> AsyncClient:
         return self

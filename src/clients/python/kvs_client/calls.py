@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Any
 from urllib.parse import quote
 
+from .complete import Completeness, ask_complete
 from .error import Error, ignoring
 from .nodes import Nodes
 from .retry import Kind, Reply, Request, send
 from .txn import Steps, run_txn
-from .update import Update
 from .value import (
     Entry,
     Expected,
@@ -35,7 +36,6 @@ from .value import (
 class Calls:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
-        self._updates: dict[tuple[int, str], list[Update]] = {}  # by process and key, oldest first
 
     async def get(self, key: str, default: Any = None) -> Any:
         """Returns the value of `key`, or `default` if it has none. Text becomes a `str`, JSON is
@@ -179,6 +179,30 @@ class Calls:
         A comparison's `expected` can also be anything that `cas` accepts, such as `entry.version`.
         """
         return await run_txn(self._nodes, compare, success, failure)
+
+    async def append(self, prefix: str, value: Any) -> str | None:
+        """Adds an entry to the log under `prefix`, once, even if the client retries the request.
+        Returns the entry's id, which is the key that the node has chosen, or None if the append
+        succeeded but its first response was lost.
+        """
+        request = Request("POST", f"/log/{quote(prefix)}", Kind.WRITE, False, encode(value))
+        reply = await send(self._nodes, request)
+        key: str | None = reply.body.get("key")
+        if key:
+            self._nodes.seen.remember([key], reply.seen, reply.node)
+        return key
+
+    async def complete(
+        self, prefix: str, until: datetime | str | None = None, wait: float | None = None
+    ) -> Completeness:
+        """Says whether the client's member has all that the sites wrote under `prefix` before
+        `until`, and waits up to `wait` seconds for that. If a site is behind, the result is falsy
+        and names the site. That is not an error.
+
+        `until` is a datetime, a time in RFC 3339, or a duration ago such as "2h". The default is
+        now. A datetime without a time zone is in local time.
+        """
+        return await ask_complete(self._nodes, prefix, until, wait or 0)
 
     async def wait_for_copies(self, key: str, copies: int = 2, wait: float = 5) -> int:
         """Waits until `copies` nodes have this client's last write of `key` on disk, or a later write

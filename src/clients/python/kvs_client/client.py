@@ -9,6 +9,7 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from .calls import Calls
+from .consumer import Consumer, LogReader, OnGap
 from .driver_blocking import BlockingDriver
 from .lock import Lock
 from .mirror import Mirror
@@ -83,6 +84,8 @@ class Client:
     history = _blocking(Calls.history)
     list = _blocking(Calls.list)
     txn = _blocking(Calls.txn)
+    append = _blocking(Calls.append)
+    complete = _blocking(Calls.complete)
     wait_for_copies = _blocking(Calls.wait_for_copies)
     is_connected = _blocking(Calls.is_connected)
 
@@ -112,12 +115,31 @@ class Client:
         """
         return Watch(self._nodes, prefix, changes_only)
 
+    def consume(
+        self,
+        prefix: str,
+        *,
+        gap_wait: float | None = None,
+        on_gap: OnGap | None = None,
+        follow: bool = True,
+    ) -> Consumer:
+        """Yields the entries that were appended under `prefix`, each writer's in order. An entry
+        comes again until you call its `ack`. The client's nodes must be members, not sites. Once
+        one has answered, the consumer waits through outages, as a watch does.
+
+        - `gap_wait` is how long a writer's later entries wait for a missing one. The default is 60.
+        - `on_gap(gap)` is called before the entry that follows a gap. The default logs a warning.
+        - `follow=False` ends the iteration once the member has no entry left to deliver. In an
+          outage, the consumer then fails like any other call.
+        """
+        return Consumer(self._nodes, LogReader(self._nodes, prefix, gap_wait, on_gap, follow))
+
     def mirror(self, prefix: str, on_change: Callable[[Mirror], object] | None = None) -> Mirror:
         """Returns a complete copy of `prefix` and the keys under it, which a thread keeps current.
 
         That thread calls `on_change(mirror)` once the copy is complete, and after each change. A
-        transaction that was committed on the mirror's node appears in the copy all at once. A
-        forked process gets its own thread, which also calls `on_change`.
+        transaction appears in the copy all at once, whichever node accepted it. A forked process
+        gets its own thread, which also calls `on_change`.
         """
         return self._driver.run(Mirror(self._nodes, prefix, on_change)._load())
 

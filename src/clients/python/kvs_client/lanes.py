@@ -27,8 +27,8 @@ class Lane:
         """Waits for a slot. The wait does not count while the attempts ahead get answers, so this
         returns a later time at which the call `began`.
 
-        Fails if those attempts have only failed until the call's time was up. Otherwise a long queue
-        would wait for a frozen node once for every IN_FLIGHT_MAX calls.
+        Fails if those attempts have only failed until the call's time was up. Otherwise a long
+        queue would wait for a frozen node once for every IN_FLIGHT_MAX calls.
         """
         queued = time.monotonic()
         await self._take_slot()

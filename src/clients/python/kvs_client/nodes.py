@@ -110,8 +110,6 @@ class Nodes:
         for node in nodes:
             try:
                 return bool((await self.health(node, self.timeout))["replication"]["connected"])
-            except KeyError:
-                raise Error("feature_disabled", "upgrade the node to kvs 0.3.0") from None
             except Error as error:
                 if not error._is_temporary:
                     raise
@@ -153,16 +151,15 @@ class Nodes:
     async def state(self, node: int) -> _State:
         try:
             health = await self.health(node, self.timeout / 3)
-        except Error:
+            said = health["replication"]
+        except (Error, KeyError):
             return _State()
-        # Releases before 0.3.0 do not say.
-        said = health.get("replication", {"site": False, "connected": True, "caught_up": True})
         is_ready = "unready" not in health
         # A site is meant to work offline.
         return _State(
             has_answered=True,
             is_usable=is_ready and "mode" not in health and (said["site"] or said["caught_up"]),
-            has_quorum=said.get("strong", True),
+            has_quorum=said["strong"],
             is_current=is_ready and said["caught_up"],
             is_behind=not is_ready or not (said["site"] or said["connected"]),
         )

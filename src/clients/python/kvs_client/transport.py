@@ -15,6 +15,7 @@ from .options import Token
 
 # Large enough for the biggest scan page after base64 encoding. It is also the limit of an event.
 RESPONSE_BYTES_MAX = 128 << 20
+TEMPORARY = (408, 429, 502, 503, 504)
 
 
 class Endpoint:
@@ -22,6 +23,7 @@ class Endpoint:
 
     def __init__(self, url: SplitResult, token: Token, driver: Driver) -> None:
         self._url, self._token, self._driver = url, token, driver
+        self._has_unchecked_path = bool(url.path)
 
     async def fetch(
         self,
@@ -33,14 +35,18 @@ class Endpoint:
         parse_float: Callable[[str], float] | None = None,
     ) -> tuple[Any, str | None]:
         """Returns the JSON of a successful response, and its `Kvs-Seen` token."""
+        await self._check_path(timeout)
         try:
             with closing(await self._send(method, path, timeout, headers or {}, body)) as response:
                 found = json.loads(await _read_all(response), parse_float=parse_float)
+                if not isinstance(found, dict):
+                    raise self._from_proxy(response.status)
                 return found, response.headers.get("Kvs-Seen")
-        except (Failure, json.JSONDecodeError) as cause:
+        except (Failure, json.JSONDecodeError, UnicodeDecodeError) as cause:
             raise self.unavailable(cause) from cause
 
     async def stream(self, path: str, timeout: float, position: str) -> Events:
+        await self._check_path(timeout)
         try:
             response = await self._send("GET", path, timeout, {"Last-Event-ID": position}, None)
         except Failure as cause:
@@ -53,16 +59,42 @@ class Endpoint:
         error._is_temporary, error._in_doubt = True, not isinstance(cause, NotSent)
         return error
 
+    async def _check_path(self, timeout: float) -> None:
+        """Checks once that the URL's path leads to the root of the API. A proxy may serve the API
+        under any path. But under a node's own `/v1` or `/kv`, a request would succeed with another
+        meaning."""
+        if not self._has_unchecked_path:
+            return
+        headers, body = self._token.header(), bytearray()
+        try:
+            probe = self._driver.send(self._url, "GET", "/health/live", headers, None, timeout)
+            with closing(await probe) as response:
+                status, is_node = response.status, "Kvs-Node" in response.headers
+                # The stream of a watch would never end.
+                if is_node and "json" in response.headers.get("Content-Type", ""):
+                    body = await _read_all(response)
+        except Failure as cause:
+            raise self.unavailable(NotSent(cause)) from cause
+        if status in TEMPORARY or (not is_node and self._from_proxy(status)._is_temporary):
+            raise self.unavailable(NotSent(f"its health check has returned status {status}"))
+        # A proxy need not pass on every route.
+        if is_node and not (status == 200 and body.startswith(b'{"status"')):
+            advice = "is not the root of kvs's API; remove the path from the URL"
+            raise Error("bad_request", f"{self._url.geturl()} {advice}")
+        self._has_unchecked_path = False
+
     async def _send(
         self, method: str, path: str, timeout: float, headers: dict[str, str], body: bytes | None
     ) -> Response:
         """Empty headers are left out."""
         headers = {**self._token.header(), **{name: it for name, it in headers.items() if it}}
         response = await self._driver.send(self._url, method, path, headers, body, timeout)
-        if "Kvs-Node" in response.headers and response.status < 300:
+        # A node also serves Consul's API, whose reads carry that index.
+        is_node = "Kvs-Node" in response.headers and "X-Consul-Index" not in response.headers
+        if is_node and response.status < 300:
             return response
         with closing(response):
-            if "Kvs-Node" not in response.headers:
+            if not is_node:
                 raise self._from_proxy(response.status)
             raise self._rejection(response, await _read_all(response))
 
@@ -84,7 +116,7 @@ class Endpoint:
         error._status, error._seen = response.status, response.headers.get("Kvs-Seen")
         # Unlike a full disk, a full register is full on every node.
         is_final = error.code == "storage_full" and "Retry-After" not in response.headers
-        error._is_temporary = response.status in (408, 429, 502, 503, 504) and not is_final
+        error._is_temporary = response.status in TEMPORARY and not is_final
         error._in_doubt = response.status in (500, 502, 504) and error.code != "not_seen_yet"
         return error
 

@@ -22,7 +22,9 @@ async def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) 
     reply = await send(nodes, request)
     has_succeeded = reply.body.get("succeeded")
     ran = success if has_succeeded else failure
-    nodes.seen.remember(_keys(one for one in ran if "get" not in one), reply.seen, reply.node)
+    appended = [one for one in reply.body.get("results", ()) if "append" in one]
+    written = _keys(one for one in [*ran, *appended] if "get" not in one)
+    nodes.seen.remember(written, reply.seen, reply.node)
     # As with a swap, an earlier attempt may be why the comparisons have failed.
     if reply.in_doubt and not request.is_strong and not has_succeeded:
         raise Error("outcome_unknown", "an earlier attempt of the transaction may have succeeded")
@@ -36,4 +38,5 @@ def _comparison(fields: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _keys(operations: Iterable[Mapping[str, Any]]) -> list[str]:
-    return [fields.get("key", "") for one in operations for fields in one.values()]
+    """An append has no key until it has run."""
+    return [fields["key"] for one in operations for fields in one.values() if "key" in fields]

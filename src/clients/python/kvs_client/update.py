@@ -13,21 +13,21 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
+from .calls import Calls
 from .driver import Event
 from .error import Error, ignoring
 from .fork import GUARD
 from .value import Object, decode, duration, encode, exact_float, is_strong, version_of
-
-if TYPE_CHECKING:
-    from .calls import Calls
 
 _T = TypeVar("_T")
 
 BACKOFF_MIN, BACKOFF_MAX = 0.005, 0.5
 # The updates whose functions have called this code.
 _OUTER: ContextVar[tuple[Update, ...]] = ContextVar("outer", default=())
+# The updates in progress, oldest first, by process, client and key. Empty queues are removed.
+_QUEUES: dict[tuple[int, int, str], list[Update]] = {}
 
 
 class Update:
@@ -35,7 +35,8 @@ class Update:
         nodes = client._nodes
         self._turn = Event()
         self._client, self._key, self._default, self._ttl = client, key, default, duration(ttl)
-        self._name = os.getpid(), key  # a forked process has none of its parent's updates
+        # A forked process has none of its parent's updates.
+        self._name = os.getpid(), id(client), key
         # The wait for the turn counts towards the time of the first request.
         self._deadline: float | None = time.monotonic() + nodes.retry_for
         self._is_changing = self._was_nested_in = False
@@ -62,7 +63,7 @@ class Update:
         # A task that a function has started can outlive it.
         outer = [it for it in _OUTER.get() if it._is_changing]
         for it in outer:
-            if (it._client, it._name) == (self._client, self._name):
+            if it._name == self._name:
                 # Each such write makes the outer update start again.
                 if it._was_nested_in:
                     raise RuntimeError(f"an update of {self._key} keeps updating that key itself")
@@ -70,17 +71,17 @@ class Update:
         if outer:  # waiting could deadlock
             return self._turn.set()
         with GUARD:
-            queue = self._client._updates.setdefault(self._name, [])
+            queue = _QUEUES.setdefault(self._name, [])
             queue.append(self)
             queue[0]._turn.set()
 
     def _leave_queue(self) -> None:
         with GUARD:
-            queue = self._client._updates.get(self._name, [])
+            queue = _QUEUES.get(self._name, [])
             if self in queue:
                 queue.remove(self)
                 if not queue:
-                    del self._client._updates[self._name]
+                    del _QUEUES[self._name]
                 else:
                     queue[0]._turn.set()
 

@@ -100,8 +100,8 @@ codes! {
         "The node cannot leave because no member that is staying has all of its writes, or because \
          the voters would lose their majority.";
     StrongPrefix = "strong_prefix", 409, None, "Strong prefix",
-        "A prefix delete names keys under `strong/`, or a transaction names some but does not stay \
-         within one group.";
+        "A prefix delete or an append names keys under `strong/`, or a transaction names some but does \
+         not stay within one group.";
     PreconditionFailed = "precondition_failed", 412, None, "Precondition failed",
         "A condition was not met. `current` contains the current value.";
     SiteExists = "site_exists", 412, None, "Site exists",

@@ -43,7 +43,7 @@ pub struct ManifestHead {
     pub hash: String,
     pub parts: usize,
     /// Which files only their owner may read: a bit for each, in the order of their names, in
-    /// base64. A part cannot say that, because 0.1.0 would refuse it.
+    /// base64. A part has no room for that, because its format is frozen too.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub private: String,
     /// Asks each follower to undo, once, the edits that were made on its machine.
@@ -113,6 +113,9 @@ pub struct FollowerReport {
     /// Whether the follower uses this prefix as its overlay.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_overlay: bool,
+    /// Whether the follower has no files only because it is still checking or loading its first.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_installing: bool,
 }
 
 /// The first 128 bits of a BLAKE3 hash, in hex.

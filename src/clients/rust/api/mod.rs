@@ -11,6 +11,7 @@
 #![allow(clippy::struct_field_names, reason = "field names are part of the API")]
 
 pub mod code;
+pub mod log;
 pub mod manifest;
 pub mod request;
 pub mod rollout;
@@ -261,6 +262,12 @@ pub enum TxnResult<'a> {
     },
     /// `null` if the key does not exist.
     Get(Option<Box<Envelope<'a>>>),
+    Append {
+        /// The new entry's id.
+        key: Key,
+        uuid: Uuid,
+        timestamp: Timestamp,
+    },
 }
 
 /// A page of `/ls`.
@@ -453,6 +460,13 @@ pub struct Cluster {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "OwnSite")]
     pub site: Option<OwnSite>,
+}
+
+impl Cluster {
+    /// Returns the members other than the node itself.
+    pub fn peers(&self) -> impl Iterator<Item = &MemberBody> {
+        self.members.iter().filter(|member| member.id != self.node.member.id)
+    }
 }
 
 /// A site's scope and its connection to a hub.
@@ -679,24 +693,10 @@ pub struct Health {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "NodeMode")]
     pub mode: Option<NodeMode>,
-    /// Present in `/health/readable`, from 0.3.0 on.
+    /// Present in `/health/readable`.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Replication")]
     pub replication: Option<Replication>,
-}
-
-impl Health {
-    /// Whether a watch may move to the node. Releases before 0.3.0 are assumed to have caught up.
-    #[must_use]
-    pub fn is_current(&self) -> bool {
-        self.unready.is_none() && self.replication.is_none_or(|it| it.caught_up)
-    }
-
-    /// Whether a watch should leave the node. A site is meant to work offline.
-    #[must_use]
-    pub fn is_behind(&self) -> bool {
-        self.unready.is_some() || self.replication.is_some_and(|it| !it.site && !it.connected)
-    }
 }
 
 /// Whether a node is receiving the writes of the other nodes.

@@ -144,6 +144,33 @@ pub struct OperationBody<'a> {
     pub delete: Option<KeyBody>,
     #[serde(deserialize_with = "present_object")]
     pub get: Option<KeyBody>,
+    #[serde(deserialize_with = "present_object")]
+    pub append: Option<AppendBody<'a>>,
+}
+
+/// Exactly one of `data`, `text` and `data_base64`, which are as in a `put`.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, bound = "'de: 'a")]
+#[schemars(extend(
+    "dependentSchemas" = {
+        "content_type": { "anyOf": [{ "required": ["text"] }, { "required": ["data_base64"] }] }
+    },
+    "oneOf" = [{ "required": ["data"] }, { "required": ["text"] }, { "required": ["data_base64"] }]
+))]
+pub struct AppendBody<'a> {
+    /// The node chooses a key directly under this.
+    #[schemars(with = "Key")]
+    pub prefix: String,
+    #[serde(default, deserialize_with = "present")]
+    #[schemars(with = "AnySchema")]
+    pub data: Option<&'a RawValue>,
+    #[serde(default, deserialize_with = "present")]
+    pub text: Option<String>,
+    #[serde(default, deserialize_with = "present")]
+    #[schemars(with = "Base64Schema")]
+    pub data_base64: Option<Base64<'a>>,
+    #[serde(default, deserialize_with = "present")]
+    pub content_type: Option<String>,
 }
 
 /// Exactly one of `data`, `text` and `data_base64`.

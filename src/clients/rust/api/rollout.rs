@@ -53,7 +53,6 @@ pub struct SiteProgress {
     #[schemars(extend("enum" = ["running", "last_ran", "failed", "pending", "away"]))]
     pub state: String,
     /// As in `/sites`. It also covers what has nothing to do with this rollout.
-    #[serde(default = "super::sites::unknown")]
     #[schemars(extend("enum" = ["failing", "warning", "unknown", "good"]))]
     pub health: String,
     /// Why it is not `running`, or else a warning. Any lines after the first are the site's own

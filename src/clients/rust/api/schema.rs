@@ -11,7 +11,7 @@ pub fn schema_of<T: JsonSchema + ?Sized>(document: &mut SchemaGenerator) -> Sche
     document.subschema_for::<T>()
 }
 
-const TTL: &str = "^(keep|[1-9][0-9]*(ms|s|m|h|d)?)$";
+const TTL: &str = "^(keep|[1-9][0-9]*((ms|s|m|h|d)([0-9]+(ms|s|m|h|d))*)?)$";
 
 schemas! {
     marker AnySchema = {};
@@ -22,14 +22,24 @@ schemas! {
     marker LimitSchema = { "type": "integer", "minimum": 1, "maximum": 1000 };
     marker CopiesSchema = { "type": "integer", "minimum": 1 };
     marker ConsistencySchema = { "type": "string", "enum": ["local", "quorum"] };
-    marker WaitSchema = { "type": "string", "pattern": "^[1-9][0-9]*(ms|s|m)?$" };
+    marker WaitSchema = {
+        "type": "string", "pattern": "^[1-9][0-9]*((ms|s|m)([0-9]+(ms|s|m))*)?$"
+    };
     marker PositionSchema = { "type": "string", "pattern": "^[0-9a-f]{16}-[0-9]+$" };
     marker ReportCursorSchema = {
         "type": "string", "pattern": "^[0-9a-f]{16}-[0-9]+(_[0-9a-f]{16}-[0-9]+)?$"
     };
     marker NameSchema = { "type": "string", "pattern": "^[A-Za-z0-9][A-Za-z0-9.-]*$" };
     marker PublicKeySchema = { "type": "string", "pattern": "^[0-9a-fA-F]{64}$" };
-    marker TouchSchema = { "type": "string", "pattern": "^(none|[1-9][0-9]*(ms|s|m|h|d)?)$" };
+    marker SizeSchema = {
+        "oneOf": [
+            { "type": "string", "pattern": "^[0-9]+([KMGT]i?B)?$" },
+            { "type": "integer", "minimum": 0 }
+        ]
+    };
+    marker TouchSchema = {
+        "type": "string", "pattern": "^(none|[1-9][0-9]*((ms|s|m|h|d)([0-9]+(ms|s|m|h|d))*)?)$"
+    };
     marker LifetimeTextSchema = { "type": "string", "pattern": TTL };
     marker LifetimeSchema = {
         "oneOf": [{ "type": "string", "pattern": TTL }, { "type": "integer", "minimum": 1 }]

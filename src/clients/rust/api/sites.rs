@@ -1,13 +1,15 @@
 //! The bodies of `/sites` and `/admissions`.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::value::RawValue;
 use uuid::Uuid;
 
 use super::present;
-use super::schema::{DateTimeSchema, PublicKeySchema};
-use kvs_core::model::Prefix;
+use super::schema::{DateTimeSchema, PublicKeySchema, SizeSchema};
 use kvs_core::model::site::HubAddress;
+use kvs_core::model::{Prefix, size};
 
 /// A site's settings. Each field replaces the current setting, and an absent one keeps it.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -31,13 +33,24 @@ pub struct SiteBody {
     #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Vec<String>>")]
     pub hubs: Option<Vec<HubAddress>>,
-    /// The limit on the site's live values. A new site gets 256 MiB.
-    #[serde(deserialize_with = "present", skip_serializing_if = "Option::is_none")]
+    /// The limit on the site's live values, in bytes or as in `64MiB`. A new site gets 256 MiB.
+    #[serde(deserialize_with = "quota", skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<SizeSchema>")]
     pub quota_bytes: Option<u64>,
     /// Turns the writes that wait on the site because its scope forbids them into reports, and clears
-    /// its notice of a damaged disk. Unlike the settings, this only lasts until the next change.
+    /// its notice of a damaged or replaced disk. Unlike the settings, this only lasts until the next change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub accept_loss: bool,
+}
+
+fn quota<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
+    let json = Box::<RawValue>::deserialize(from)?;
+    if let Ok(bytes) = json.get().parse() {
+        return Ok(Some(bytes));
+    }
+    let text = serde_json::from_str::<String>(json.get());
+    let bytes = size::parse(text.as_deref().unwrap_or(json.get())).map_err(D::Error::custom)?;
+    Ok(Some(bytes.unsigned_abs()))
 }
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
@@ -79,15 +92,20 @@ pub struct SiteStatus {
     /// Whether it is connected, and known to have all that its hub has for it. Other members than
     /// the hub learn of a change within about 2 s, but overlook small writes for 10 s.
     pub up_to_date: bool,
+    /// How many unsent writes it had when it last said.
+    #[serde(default)]
+    pub unsent: Option<u64>,
+    /// This member has all of its writes from before this time.
+    #[serde(default)]
+    #[schemars(with = "Option<DateTimeSchema>")]
+    pub complete_until: Option<String>,
     pub software: Option<String>,
     /// The number of its reports that nobody has resolved yet.
     pub lost_writes: u64,
-    /// `unknown` if no problem is known, but it is not connected or runs 0.1.0.
-    #[serde(default = "unknown")]
+    /// `unknown` if no problem is known, but it is not connected.
     #[schemars(extend("enum" = ["failing", "warning", "unknown", "good"]))]
     pub health: String,
     /// What needs attention, worst first, as of its last contact. Being away is not a problem.
-    #[serde(default)]
     pub problems: Vec<String>,
     /// The keys with the statuses of its followers that have failed or stopped.
     #[serde(default)]
@@ -122,9 +140,4 @@ pub struct WaitingSite {
 pub struct AdmitBody {
     /// The names of the sites to admit. A site that is not waiting stays as it is.
     pub sites: Vec<String>,
-}
-
-/// A member of 0.1.0 sends no health.
-pub(super) fn unknown() -> String {
-    "unknown".to_owned()
 }

@@ -379,7 +379,8 @@ async fn a_peer_without_a_certificate_is_rejected() {
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
-    bare.alpn_protocols = vec![b"kvs-peer/9".to_vec()];
+    bare.alpn_protocols =
+        vec![format!("kvs-peer/{}", kvs_core::proto::release::PROTOCOLS.newest).into()];
     let bare = quinn::crypto::rustls::QuicClientConfig::try_from(bare).unwrap();
     let bare = quinn::ClientConfig::new(Arc::new(bare));
     let connecting = n2.endpoint.quic.connect_with(bare, n1.me.peer, "n1").unwrap();

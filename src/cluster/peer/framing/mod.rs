@@ -4,6 +4,8 @@
 //! If they are equal, the body is not compressed. This lets the receiver reserve memory for a frame
 //! before reading it.
 
+mod error;
+
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -16,6 +18,7 @@ use super::PeerError;
 use super::limits::{FrameBudget, FramePermit};
 use super::rejection::Reason;
 use super::tls::STREAM_WINDOW_BYTES;
+use error::FrameError;
 use kvs_core::model::with_guard;
 use kvs_core::proto::wire;
 pub use kvs_core::proto::wire::FRAME_BYTES_MAX;
@@ -396,40 +399,6 @@ async fn read(
     match timeout(idle, reading).await {
         Ok(bytes) => Ok(bytes?),
         Err(_) => Err(FrameError::Silent(idle)),
-    }
-}
-
-/// An error sending or receiving a frame. Only `Silent` and `Crowded` leave the stream usable.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum FrameError {
-    #[error("the stream broke: {0}")]
-    Lost(#[from] std::io::Error),
-    #[error("the stream ended in the middle of a frame")]
-    Truncated,
-    #[error("corrupt frame: {0}")]
-    Damaged(String),
-    #[error("the frame is {bytes} bytes long; at most {bytes_max} are allowed")]
-    Oversized { bytes: usize, bytes_max: usize },
-    #[error("the peer was silent for {0:?}")]
-    Silent(Duration),
-    #[error("timed out after {0:?} waiting for memory to receive a frame")]
-    Crowded(Duration),
-    #[error("the peer accepted no data for {0:?}")]
-    Stuck(Duration),
-    #[error("the transfer rate fell below 1,000 bytes a second")]
-    Slow,
-    #[error("an earlier frame was only partly sent")]
-    Broken,
-}
-
-impl FrameError {
-    /// Says how a peer that caused this error has violated the protocol, if it has.
-    pub(super) fn violation(&self) -> Option<Reason> {
-        match self {
-            Self::Truncated | Self::Damaged(_) => Some(Reason::Malformed),
-            Self::Oversized { .. } => Some(Reason::Oversized),
-            _ => None,
-        }
     }
 }
 

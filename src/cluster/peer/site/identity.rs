@@ -42,7 +42,7 @@ const STREAMS_MAX: u32 = 72;
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// Both lanes and a backlog of records can fill their streams at once. If they could fill this window
 /// too, a small write would have to wait until it reopens.
-const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
+pub(super) const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
 
 /// Returns the public key that belongs to the private key in a join string.
 #[expect(clippy::expect_used, reason = "every 32 bytes are a seed, and give a key of that size")]
@@ -153,7 +153,6 @@ fn site_transport_config(streams_max: u32) -> TransportConfig {
     let mut transport = tls::transport_config(streams_max, CONNECTION_WINDOW_BYTES);
     transport
         .stream_receive_window(STREAM_WINDOW_BYTES.into())
-        .send_window(CONNECTION_WINDOW_BYTES.into())
         .congestion_controller_factory(Arc::new(congestion::Factory))
         // BBR measures the link by its acknowledgements, so they must not be held back.
         .ack_frequency_config(None);

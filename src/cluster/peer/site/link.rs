@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 use quinn::{Connection, RecvStream, SendStream};
 use tokio::task::JoinSet;
 
+use super::window::WindowedWriter;
 use crate::peer::link::{accept_halves, close, open_halves, received};
 use crate::peer::{Closed, Counters, Link, PeerError, Stream, StreamKind};
 use kvs_runtime::telemetry::Metrics;
@@ -23,6 +24,7 @@ pub(super) struct QuicSiteLink<Peer> {
 
 impl<Peer> QuicSiteLink<Peer> {
     fn framed(&self, writer: SendStream, reader: RecvStream) -> Stream {
+        let writer = WindowedWriter { stream: writer, connection: self.connection.clone() };
         let mut stream = Stream::new(reader, writer, &Counters::new(&self.metrics, "site"));
         stream.bytes_max = self.frame_bytes_max;
         stream

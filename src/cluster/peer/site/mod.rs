@@ -13,6 +13,7 @@ mod link;
 mod listener;
 mod probe;
 mod tunnel;
+mod window;
 
 pub use dialer::SiteDialer;
 pub use identity::site_key;

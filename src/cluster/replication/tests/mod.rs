@@ -59,6 +59,7 @@ fn replication(dialer: Arc<dyn Dialer>) -> Replication {
     let (quorum, _) =
         crate::quorum::Quorum::new(&store, &member(1), &config, &clock, &metrics, syncing);
     Replication {
+        hubs: crate::HubLinks::default(),
         store,
         quorum,
         dialer,

@@ -2,7 +2,7 @@
 //!
 //! | key | meaning |
 //! |---|---|
-//! | `.kvs/started/KEY/TIME` | the join string of this public key has started this data directory |
+//! | `.kvs/started/KEY/TIME` | the join string of this public key has started this data directory; the value says whether that follows a lost one |
 //! | `.kvs/closed/NUMBER` | the site came from a backup, and no operator has admitted it since |
 //!
 //! Neither is a part of the site's record. A change of that record would date it anew, and the hub
@@ -17,35 +17,50 @@ use super::{Hub, SiteError};
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::site::below;
-use kvs_core::model::{Key, SiteRecord};
+use kvs_core::model::{Key, SiteKey, SiteRecord};
 use kvs_core::proto::site::{CloseReason, DataDirectory, HubMessage};
 use kvs_store::backup::closed_key;
 use kvs_store::{StorageError, Store, WriteError};
 
-fn started_folder(site: &SiteRecord) -> String {
-    format!(".kvs/started/{}", site.key)
+const FOLLOWS_LOSS: Bytes = Bytes::from_static(b"follows a loss");
+
+fn started_folder(key: SiteKey) -> String {
+    format!(".kvs/started/{key}")
 }
 
 impl Hub {
     /// Asks a site that has never been served who it is, and refuses a second machine. That machine
     /// would take over the site's dots, and make the first one's unsent writes count as discarded.
+    ///
+    /// A new directory is told if its predecessor may have had unsent writes. The site then keeps
+    /// saying so, to whichever hub it goes.
     pub(super) async fn check_first_start(
         &self,
         site: &Arc<SiteRecord>,
         stream: &mut Stream,
     ) -> Result<(), LinkError> {
         send(stream, &HubMessage::Identify).await?;
-        let DataDirectory { created_at, has_lost_data } = receive(stream).await?;
-        let own = key_in(&started_folder(site), created_at.micros());
+        let DataDirectory { created_at, has_lost_data, has_been_served } = receive(stream).await?;
+        let own = key_in(&started_folder(site.key), created_at.micros());
         let record = site.clone();
         let (started, was_served) =
-            self.read(move |hub| (hub.started(&record), hub.has_served_key(&record))).await;
-        let started = started?;
+            self.read(move |hub| (hub.started(record.key), hub.has_served_key(&record))).await;
+        let mut started = started?;
         // Before protocol 14, a first start left no other trace than the site's status.
         if started.is_empty() && !was_served? {
-            return Ok(self.store().hub().put_internal(vec![(own, Some(Bytes::new()))]).await?);
+            let record = site.clone();
+            let may_have_lost = self.read(move |hub| hub.may_have_unsent(&record)).await?;
+            let value = if may_have_lost && !has_been_served { FOLLOWS_LOSS } else { Bytes::new() };
+            self.store().hub().put_internal(vec![(own.clone(), Some(value))]).await?;
+            started.push(own.clone());
         }
-        if started.contains(&own) || has_lost_data || site.scope.write().is_empty() {
+        if started.contains(&own) {
+            if self.store().record(&own).await?.is_some_and(|it| it.body == FOLLOWS_LOSS) {
+                send(stream, &HubMessage::DataLost).await?;
+            }
+            return Ok(());
+        }
+        if has_lost_data || site.scope.write().is_empty() {
             return Ok(());
         }
         let why = format!(
@@ -61,11 +76,36 @@ impl Hub {
     /// Whether hubs that were apart have each admitted another machine. Both may have unsent writes
     /// by now, so both are still served. May block.
     pub(super) fn was_started_twice(&self, site: &SiteRecord) -> Result<bool, StorageError> {
-        Ok(!site.scope.write().is_empty() && self.started(site)?.len() > 1)
+        Ok(!site.scope.write().is_empty() && self.started(site.key)?.len() > 1)
     }
 
-    fn started(&self, site: &SiteRecord) -> Result<Vec<Key>, StorageError> {
-        let range = below(&started_folder(site));
+    /// Whether a directory that had an earlier join string may still have unsent writes. May block.
+    fn may_have_unsent(&self, site: &SiteRecord) -> Result<bool, StorageError> {
+        if site.scope.write().is_empty() {
+            return Ok(false);
+        }
+        let statuses = self.statuses(site)?.into_iter().filter(|it| it.heard_at.is_some());
+        if let Some(latest) = statuses.max_by_key(|it| it.heard_at) {
+            return Ok(latest.left_at.is_none());
+        }
+        // Only a member that is out of reach may know of it.
+        let is_rekeyed = !self.directory().retired_keys(site.number()).is_empty();
+        Ok(self.has_started(site)? || (is_rekeyed && !self.reaches_all()))
+    }
+
+    /// Whether any of the site's join strings has started a directory. May block.
+    pub(super) fn has_started(&self, site: &SiteRecord) -> Result<bool, StorageError> {
+        let retired = self.directory().retired_keys(site.number());
+        for key in retired.into_iter().chain([site.key]) {
+            if !self.started(key)?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn started(&self, key: SiteKey) -> Result<Vec<Key>, StorageError> {
+        let range = below(&started_folder(key));
         self.store().shared_ranges().find(&range, usize::MAX, |key, _| Some(key))
     }
 

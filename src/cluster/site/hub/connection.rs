@@ -14,14 +14,13 @@ use super::push_queue::PushQueue;
 use super::site_table::SiteConnection;
 use super::status_record::NEWER_TERMS;
 use super::{Forwarded, Hub, requests};
-use crate::lanes::LANES_PROTOCOL;
 use crate::peer::{Closed, Link, SitePeer, Stream, StreamKind};
 use crate::site::{LinkError, clock_skew_reason, receive, send, shutdown_reason};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{HubAddress, Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
 use kvs_core::proto::site::{
-    CloseReason, HEALTH_PROTOCOL, Hello, HubMessage, IDENTIFY_PROTOCOL, Release, Terms, Welcome,
+    CloseReason, Hello, HubMessage, IDENTIFY_PROTOCOL, Release, Terms, Welcome,
 };
 
 const HELLO_WAIT: Duration = Duration::from_secs(20);
@@ -32,7 +31,7 @@ const CLOSE_WAIT: Duration = Duration::from_secs(3);
 /// The shortest time between two requests that one site forwards.
 const FORWARD_PAUSE: Duration = Duration::from_millis(1);
 /// The streams of requests that a site needs.
-const STREAMS_MAX: usize = 8;
+const STREAMS_MAX: usize = 10;
 
 type SiteLink = Arc<dyn Link<SitePeer>>;
 
@@ -130,11 +129,11 @@ async fn serve(
     let medium_progress = hub.site_table().entry(site).incoming.medium.progress();
     push_queue.announce_state(hub.is_cut_off(), &store.system_set().current());
     let tell = async {
-        if medium_progress.offset > 0 && connection.protocol >= LANES_PROTOCOL {
+        if medium_progress.offset > 0 {
             send(stream, &HubMessage::MediumProgress(medium_progress)).await?;
         }
         send(stream, &HubMessage::Welcome(welcome)).await?;
-        if site.loss_accepted_at.is_some() && connection.protocol >= HEALTH_PROTOCOL {
+        if site.loss_accepted_at.is_some() {
             send(stream, &HubMessage::AcceptLoss).await?;
         }
         push_queue.run_sender(store, hub.clock(), stream, site_clock, hubs, hello.revocations).await
@@ -218,11 +217,14 @@ impl Hub {
             hello,
             first_request_at: OnceLock::new(),
             before_session: Mutex::new(self.clock().instant()),
+            outbox: Mutex::default(),
+            hurried_at: Mutex::default(),
             authorities: self.authorities(),
             push_queue: PushQueue::default(),
             silence: Mutex::default(),
             busy: tokio::sync::Mutex::default(),
             fetching: tokio::sync::Mutex::default(),
+            changing: tokio::sync::Mutex::default(),
             ended: CancellationToken::new(),
             ending: Mutex::default(),
         };

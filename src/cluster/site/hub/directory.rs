@@ -20,7 +20,7 @@ use bytes::Bytes;
 use super::editions::{DatedSite, Edition, merge};
 use super::status_record::Status;
 use super::{Hub, TICK};
-use kvs_core::model::site::{HUBS_MAX, SITES, UNDONE, below};
+use kvs_core::model::site::{EDITIONS, HUBS_MAX, SITES, UNDONE, below, share_local_keys};
 use kvs_core::model::{
     Content, HubAddress, Key, Member, NodeId, Prefix, Record, SiteKey, SiteNumber, SiteRecord,
     SiteScope, Timestamp,
@@ -28,7 +28,6 @@ use kvs_core::model::{
 use kvs_core::proto::site::CloseReason;
 use kvs_store::{StorageError, Store, WriteError};
 
-const EDITIONS: &str = ".kvs/editions";
 const REMOVED: &str = ".kvs/removed";
 const RETIRED: &str = ".kvs/retired";
 const SITES_MAX: usize = 10_000;
@@ -216,6 +215,20 @@ impl Directory {
     fn with_number(&self, number: SiteNumber) -> impl Iterator<Item = &Arc<SiteRecord>> {
         let names = self.by_number.get(&number).into_iter().flatten();
         names.filter_map(|name| self.get(name)).filter(move |site| site.number() == number)
+    }
+
+    /// Until when a site may have written under `prefix` with the hubs' consent, if ever.
+    pub(super) fn writes_until(&self, site: &SiteRecord, prefix: &Prefix) -> Option<Timestamp> {
+        if site.scope.writes_under(prefix) {
+            return Some(Timestamp::MAX);
+        }
+        self.merged(&site.name)?.0.write_withdrawn_at(|own| share_local_keys(own, prefix))
+    }
+
+    /// The keys of a site's earlier join strings.
+    pub(super) fn retired_keys(&self, site: SiteNumber) -> Vec<SiteKey> {
+        let own = self.retired.iter().filter(|(_, (_, number))| *number == Some(site));
+        own.map(|(key, _)| *key).collect()
     }
 
     fn is_removed(&self, site: &SiteRecord) -> bool {

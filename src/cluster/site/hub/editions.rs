@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use kvs_core::model::ancestry::Causality;
+use kvs_core::model::causality::Causality;
 use kvs_core::model::site::PREFIXES_MAX;
 use kvs_core::model::{
     Header, HubAddress, Prefix, Record, SiteKey, SiteRecord, SiteScope, Timestamp,
@@ -75,6 +75,18 @@ impl DatedSite {
         let changed = old.keys().chain(new.keys()).filter(|name| old.get(*name) != new.get(*name));
         self.changed_at.extend(changed.map(|name| (name.clone(), at)));
         self.site = site;
+    }
+
+    /// When the site last lost the right to write a prefix for which `is_wanted` holds.
+    pub(super) fn write_withdrawn_at(
+        &self,
+        is_wanted: impl Fn(&Prefix) -> bool,
+    ) -> Option<Timestamp> {
+        let withdrawn = self.changed_at.iter().filter(|(name, _)| {
+            let prefix = name.strip_prefix(WRITE).and_then(|it| Prefix::parse(it).ok());
+            prefix.is_some_and(|it| is_wanted(&it) && !self.site.scope.write().contains(&it))
+        });
+        withdrawn.map(|(_, at)| *at).max()
     }
 
     pub(super) fn encode(self) -> serde_json::Result<Vec<u8>> {

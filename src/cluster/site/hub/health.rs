@@ -2,7 +2,7 @@
 //! from [`SiteView::problems`].
 
 use super::{SiteState, SiteView};
-use kvs_core::model::{Key, quoted};
+use kvs_core::model::{Key, Timestamp, quoted};
 use kvs_core::proto::site::SiteFault;
 
 /// How well a site is. The worst comes first.
@@ -38,13 +38,18 @@ impl SiteView {
         self.problems().first().map_or(otherwise, |(health, _)| *health)
     }
 
+    /// Whether it has lost a disk, and nobody has accepted the loss yet.
+    pub fn may_have_lost(&self) -> bool {
+        self.faults.iter().flatten().any(|it| *it == SiteFault::DataLost)
+    }
+
     /// All that an operator should fix, worst first. Each names its cure.
     pub fn problems(&self) -> Vec<(Health, String)> {
         let name = &self.record.name;
         let faults = self.faults.iter().flatten();
         // A bad disk is the likely cause of whatever else is wrong.
         let (of_disk, others): (Vec<_>, _) = faults.partition(|it| it.is_of_disk());
-        let describe = |fault| describe_fault(name, fault);
+        let describe = |fault| describe_fault(name, fault, self.complete_until);
         let failures = of_disk.into_iter().map(describe).chain(self.error.clone());
         let failures = failures.chain(others.into_iter().map(describe));
         let warnings = [
@@ -83,7 +88,7 @@ impl SiteView {
 }
 
 /// Says what is wrong with the site of this `name`, and what to do about it.
-pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
+pub fn describe_fault(name: &str, fault: &SiteFault, complete_until: Option<Timestamp>) -> String {
     let report = fault.report().map(shell_argument).unwrap_or_default();
     match fault {
         SiteFault::DiskFailing => {
@@ -93,8 +98,10 @@ pub fn describe_fault(name: &str, fault: &SiteFault) -> String {
             "its disk is full, so it takes no new values; free up space there".to_owned()
         }
         SiteFault::DataLost => format!(
-            "its disk was damaged, and writes that it had not sent may be lost; check its latest \
-             ones and its disk, then run `kvs site set {name} --accept-loss`"
+            "its disk was damaged or replaced, and writes {} may be lost; check its latest ones and \
+             its disk, then run `kvs site set {name} --accept-loss`",
+            complete_until
+                .map_or("that it had not sent".to_owned(), |at| format!("after {}", at.rfc3339()))
         ),
         SiteFault::FollowerStopped(prefix, _) => format!(
             "its follower of {} is not running; start it there or, if it is no longer needed, run \

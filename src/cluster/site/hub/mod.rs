@@ -4,19 +4,27 @@
 //! - `directory` stores which sites exist, and `editions` merges concurrent changes to one.
 //! - `admission` keeps out a second machine, and the sites that a restore has closed.
 //! - `status` stores what the members know about each site, and `health` finds problems in it.
+//! - `deliveries` works out up to when this member has all of a site's writes, and `inquiries` asks
+//!   the other hubs for that.
 //! - `connection` serves one site, with its `requests` and its `push_queue`.
+//! - `staging` keeps the large units that sites are sending.
+//! - `downloads` bounds the memory for the large values that sites are fetching.
 //! - `holds` tells the store which tombstones the sites and the other members may still need.
 //! - `site_table` keeps the state that must outlast a connection.
 
 mod admission;
 mod connection;
+mod deliveries;
 mod directory;
+mod downloads;
 mod editions;
 mod health;
 mod holds;
+mod inquiries;
 mod push_queue;
 mod requests;
 mod site_table;
+mod staging;
 mod status;
 mod status_record;
 
@@ -32,11 +40,14 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
+use crate::hub_links::HubLinks;
 use crate::peer::{Link, SiteGate, SitePeer, Stream};
-use crate::replication::{SyncRequest, TransferBuffers, log_panic};
+use crate::replication::{SyncRequest, log_panic};
 use crate::site::{HANDOVER_POLL, HANDOVER_WAIT};
+use crate::units::{Change, Grouper, Unit};
 use directory::Directory;
 pub use directory::{SiteChange, SiteError};
+use downloads::Downloads;
 pub use health::{Health, describe_fault};
 use kvs_core::model::member::{PeerStatus, Reach};
 use kvs_core::model::site::HUBS_MAX;
@@ -47,7 +58,7 @@ use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::feed::{Cause, FeedEntry, FeedReader};
 use kvs_store::{NotReady, ReadyFor, StorageFault, Store};
-use site_table::SiteTable;
+use site_table::{SiteConnection, SiteTable};
 pub use status::{SiteState, SiteView};
 
 /// The limit on connections that are waiting for their task.
@@ -56,6 +67,8 @@ const ARRIVALS_MAX: usize = 1024;
 const READERS_MAX: usize = 2;
 /// The memory for large values that are arriving. Each site sends one at a time.
 const INCOMING_BYTES_MAX: usize = 128 << 20;
+/// The memory for the answers to the last step of sites' sessions.
+const CHANGES_BYTES_MAX: usize = 64 << 20;
 /// The pause after reading the feed, so that a busy writer does not wake this task for each commit.
 const FEED_PAUSE: Duration = Duration::from_millis(5);
 const FEED_ENTRIES_MAX: usize = 8192;
@@ -88,6 +101,8 @@ pub struct HubParts {
     pub syncing: watch::Receiver<bool>,
     /// Asks for a session with every member.
     pub sync: mpsc::Sender<SyncRequest>,
+    /// The connections to the other hubs.
+    pub links: HubLinks,
     /// The CAs in `peer.ca`.
     pub authorities: watch::Receiver<Vec<CaHash>>,
     /// Receives the requests that this node runs for a site.
@@ -128,7 +143,9 @@ struct Shared {
     // These limits are the sites' own, so that they cannot hold up the members.
     readers: Arc<Semaphore>,
     incoming_budget: Arc<Semaphore>,
-    outgoing: TransferBuffers,
+    changes_budget: Arc<Semaphore>,
+    stagings: staging::Stagings,
+    downloads: Downloads,
 }
 
 /// Runs the tasks behind a [`Hub`].
@@ -147,6 +164,7 @@ impl Hub {
         let feed = node.store.feed().read_from_now();
         let hub = Self(Arc::new(Shared {
             directory: Directory::load(&node.store).into(),
+            downloads: Downloads::new(node.clock.clone()),
             node,
             site_table: Mutex::default(),
             editing: tokio::sync::Mutex::default(),
@@ -157,7 +175,8 @@ impl Hub {
             asked_at: Mutex::default(),
             readers: Arc::new(Semaphore::new(READERS_MAX)),
             incoming_budget: Arc::new(Semaphore::new(INCOMING_BYTES_MAX)),
-            outgoing: TransferBuffers::default(),
+            changes_budget: Arc::new(Semaphore::new(CHANGES_BYTES_MAX)),
+            stagings: staging::Stagings::default(),
         }));
         (hub.clone(), HubRunner { hub, arrivals, denials, feed })
     }
@@ -288,22 +307,31 @@ impl Hub {
 
     /// Asks for a session with every member, at most once in `sync.interval`.
     fn request_catch_up(&self) {
+        self.request_catch_up_after(self.0.node.settings.interval);
+    }
+
+    fn request_catch_up_after(&self, pause: Duration) {
         let now = self.clock().instant();
         let mut asked_at = self.0.asked_at.lock();
-        if asked_at.is_none_or(|at| now >= at + self.0.node.settings.interval) {
+        if asked_at.is_none_or(|at| now >= at + pause) {
             *asked_at = Some(now);
             let _ = self.0.node.sync.try_send(oneshot::channel().0);
         }
     }
 
     async fn run_feed_dispatch(&self, mut feed: FeedReader) -> Infallible {
+        let mut grouper = Grouper::default();
         loop {
             if let Ok(first) = feed.next().await {
                 let rest = std::iter::from_fn(|| feed.try_next()).take(FEED_ENTRIES_MAX);
                 let entries: Vec<_> = std::iter::once(first).chain(rest).collect();
                 for entry in entries {
                     self.update_directory(&entry.key).await;
-                    self.dispatch(&entry);
+                    match grouper.group(entry) {
+                        Some(Change::Single(entry) | Change::Part(entry)) => self.dispatch(&entry),
+                        Some(Change::Unit(unit)) => self.dispatch_unit(&unit),
+                        None => {}
+                    }
                 }
             } else {
                 self.reload_directory().await;
@@ -317,21 +345,43 @@ impl Hub {
 
     fn dispatch(&self, entry: &FeedEntry) {
         for connection in self.site_table().readers(&entry.key) {
-            match entry.cause {
-                // A record of its own that comes through another hub may be from a copy of the site.
-                Cause::Client if connection.share.owns(entry.header.dot.actor) => {}
-                Cause::Client | Cause::Peer | Cause::ObservedRemove
-                    if !self.0.node.settings.push =>
-                {
-                    connection.push_queue.mark_gap();
-                }
-                Cause::Client | Cause::Peer => {
-                    connection.push_queue.push(entry, self.clock().instant());
-                }
-                Cause::ObservedRemove => connection.push_queue.request_session(),
-                _ => {}
+            if !self.is_news(connection, entry) {
+                continue;
+            }
+            if entry.is_write() && !entry.header.is_in_txn() {
+                connection.push_queue.push(entry, self.clock().instant());
+            } else {
+                connection.push_queue.request_session();
             }
         }
+    }
+
+    /// Gives each site its part of a unit.
+    fn dispatch_unit(&self, unit: &Unit) {
+        let site_table = self.site_table();
+        let mut parts = BTreeMap::new();
+        for entry in unit {
+            for connection in site_table.readers(&entry.key).filter(|it| self.is_news(it, entry)) {
+                let (_, part) = parts.entry(connection.id).or_insert((connection, Unit::new()));
+                if part.last().is_none_or(|last| !Arc::ptr_eq(last, entry)) {
+                    part.push(entry.clone());
+                }
+            }
+        }
+        for (connection, part) in parts.into_values() {
+            connection.push_queue.push_unit(part, self.clock().instant());
+        }
+    }
+
+    /// Whether a site that holds the key has to be told of a change now.
+    fn is_news(&self, connection: &SiteConnection, entry: &FeedEntry) -> bool {
+        // A record of its own that comes through another hub may be from a copy of the site.
+        let is_own = entry.cause == Cause::Client && connection.share.owns(entry.header.dot.actor);
+        let is_change = !is_own && (entry.is_write() || entry.cause == Cause::ObservedRemove);
+        if is_change && !self.0.node.settings.push {
+            connection.push_queue.mark_gap();
+        }
+        is_change && self.0.node.settings.push
     }
 
     async fn watch_connections(&self) -> Infallible {
@@ -406,6 +456,7 @@ impl HubRunner {
             never = hub.run_status_writer() => match never {},
             never = hub.run_hold_rounds() => match never {},
             never = hub.run_write_back() => match never {},
+            () = hub.answer_hubs() => {}
             () = accept => {}
             () = note_denials => {}
         }
@@ -423,6 +474,8 @@ mod tests {
     fn the_schema_is_pinned() {
         kvs_schema::Schema::default()
             .json::<super::status_record::Status>()
+            .bincode::<super::inquiries::Question>()
+            .bincode::<super::deliveries::Answer>()
             .value(
                 "tag of no revocations",
                 super::push_queue::revocations_tag(&SystemSet::default()),

@@ -1,7 +1,8 @@
 //! The writes and notices that a hub pushes to one site.
 //!
 //! Only keys are queued, and little is in flight. A site that falls behind misses pushes and gets a
-//! sync session instead, so the next write reaches it at once.
+//! sync session instead, so the next write reaches it at once. The writes of a transaction are queued
+//! as a unit, which goes in one frame.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::convert::Infallible;
@@ -15,7 +16,8 @@ use tokio::time::{Instant, sleep};
 use crate::pacing::{LatestWrites, pushed_bytes};
 use crate::peer::Stream;
 use crate::site::queue::KeyQueue;
-use crate::site::{LinkError, PUSH_WAIT, receive, send};
+use crate::site::{LinkError, receive, send};
+use crate::units::{Unit, may_stand_in};
 use kvs_core::model::{HubAddress, Key};
 use kvs_core::proto::element::ShortId;
 use kvs_core::proto::site::{HubMessage, Offer, PART_BYTES, SiteMessage};
@@ -25,8 +27,12 @@ use kvs_runtime::clock::Clock;
 use kvs_store::feed::FeedEntry;
 use kvs_store::{ClockReading, StorageError, Store};
 
+/// Writes that have waited for this long are no longer pushed, so that the next one is prompt.
+const PUSH_WAIT: Duration = Duration::from_secs(2);
 /// Roughly the most memory that the waiting keys of one site take.
 const QUEUED_BYTES_MAX: usize = 128 << 10;
+/// A larger unit would hold up the writes behind it, so it is left to a session.
+const UNIT_BYTES_MAX: usize = 64 << 10;
 /// This must outlast a push to the largest fleet. Otherwise the hub stores and replicates the status of
 /// each late site twice, which makes the others late too.
 const PUSHING_TICKS_MAX: u32 = 10;
@@ -63,6 +69,8 @@ struct State {
 #[derive(Default)]
 struct Queued {
     keys: KeyQueue,
+    /// With their sizes.
+    units: VecDeque<(Unit, usize)>,
     /// The keys whose values the site should have already.
     only_touched: BTreeSet<Key>,
     /// When the queue was last empty, and how much has been added since.
@@ -84,6 +92,15 @@ impl Queued {
         }
         self.latest.push(key.clone(), size);
     }
+
+    fn push_unit(&mut self, unit: Unit, size: usize) {
+        self.bytes += size;
+        self.units.push_back((unit, size));
+    }
+
+    fn is_idle(&self) -> bool {
+        self.keys.is_idle() && self.units.is_empty()
+    }
 }
 
 impl State {
@@ -97,7 +114,7 @@ impl State {
     }
 
     fn is_pushing(&self) -> bool {
-        self.is_in_flight || !self.queued.keys.is_idle()
+        self.is_in_flight || !self.queued.is_idle()
     }
 
     /// Leaves a backlog to a session, which is not limited to one frame for each round trip. The
@@ -105,13 +122,18 @@ impl State {
     fn drop_backlog(&mut self, now: Instant) {
         let Self { queued, is_session_due, .. } = self;
         let is_late = queued.since.is_some_and(|since| now - since > PUSH_WAIT);
-        if queued.keys.is_idle() || is_late || queued.bytes > QUEUED_BYTES_MAX {
-            *is_session_due |= !queued.keys.is_idle();
-            let Queued { keys, only_touched, latest, .. } =
+        if queued.is_idle() || is_late || queued.bytes > QUEUED_BYTES_MAX {
+            *is_session_due |= !queued.is_idle();
+            let Queued { keys, units, only_touched, latest, .. } =
                 std::mem::replace(queued, Queued { since: Some(now), ..Queued::default() });
             for (key, size) in latest.into_iter().filter(|(key, _)| keys.is_waiting(key)) {
                 queued.push(&key, only_touched.contains(&key), size);
             }
+            let mut latest = LatestWrites::default();
+            for (unit, size) in units {
+                latest.push(unit, size);
+            }
+            latest.into_iter().for_each(|(unit, size)| queued.push_unit(unit, size));
         }
     }
 }
@@ -121,6 +143,22 @@ impl PushQueue {
         let mut state = self.state.lock();
         state.drop_backlog(now);
         state.queued.push(&entry.key, entry.is_touch, pushed_bytes(entry, PART_BYTES as u64));
+        self.changed.notify_one();
+    }
+
+    pub(super) fn push_unit(&self, mut unit: Unit, now: Instant) {
+        // Only the last version of each key is needed.
+        let mut keys = BTreeSet::new();
+        unit.reverse();
+        unit.retain(|entry| keys.insert(entry.key.clone()));
+        unit.reverse();
+        let size = unit.iter().map(|entry| pushed_bytes(entry, PART_BYTES as u64)).sum();
+        if size > UNIT_BYTES_MAX {
+            return self.request_session();
+        }
+        let mut state = self.state.lock();
+        state.drop_backlog(now);
+        state.queued.push_unit(unit, size);
         self.changed.notify_one();
     }
 
@@ -226,15 +264,18 @@ impl PushQueue {
             if std::mem::replace(&mut was_cut_off, is_cut_off) != is_cut_off {
                 send(stream, &HubMessage::CutOff(is_cut_off)).await?;
             }
+            // They get separate frames, since a unit waits for every large value in its frame.
             if in_flight.iter().sum::<usize>() < PART_BYTES {
-                let offers = self.take_frame(store).await?;
-                if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max() {
-                    let site_clock = *site_clock.lock();
-                    store.hub().finalize_timestamps(latest, site_clock).await?;
-                    in_flight.push_back(offers.iter().map(Offer::size).sum());
-                    send(stream, &HubMessage::Records(offers)).await?;
-                    // Not sooner, or a single write would be dropped for waiting out one slow frame.
-                    self.state.lock().drop_backlog(clock.instant());
+                for offers in [self.take_units(store).await?, self.take_frame(store).await?] {
+                    if let Some(latest) = offers.iter().map(|it| it.header.version.timestamp).max()
+                    {
+                        let site_clock = *site_clock.lock();
+                        store.hub().finalize_timestamps(latest, site_clock).await?;
+                        in_flight.push_back(offers.iter().map(Offer::size).sum());
+                        send(stream, &HubMessage::Records(offers)).await?;
+                        // Not sooner, or a single write would be dropped for waiting out one slow frame.
+                        self.state.lock().drop_backlog(clock.instant());
+                    }
                 }
             }
             self.set_in_flight(!in_flight.is_empty());
@@ -265,9 +306,9 @@ impl PushQueue {
         while bytes < PART_BYTES
             && let Some((is_touch, key)) = take()
         {
-            if let Some(offer) =
-                store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES }).await?
-            {
+            let offer = store.shared_ranges().offer(key, if is_touch { 0 } else { PART_BYTES });
+            // A transaction has replaced the write since, and has its own way to the site.
+            if let Some(offer) = offer.await?.filter(|it| !it.header.is_in_txn()) {
                 if offer.body.is_none() && !is_touch {
                     self.mark_gap();
                 }
@@ -277,6 +318,47 @@ impl PushQueue {
         }
         Ok(offers)
     }
+
+    /// Takes whole units for one frame.
+    async fn take_units(&self, store: &Store) -> Result<Vec<Offer>, StorageError> {
+        let take = || {
+            let State { queued, is_in_flight, .. } = &mut *self.state.lock();
+            let (unit, _) = queued.units.pop_front()?;
+            *is_in_flight = true;
+            Some(unit)
+        };
+        let mut offers = Vec::new();
+        while offers.iter().map(Offer::size).sum::<usize>() < PART_BYTES
+            && let Some(unit) = take()
+        {
+            let Some(loaded) = load_unit(store, &unit).await? else {
+                self.request_session();
+                continue;
+            };
+            if loaded.iter().any(|it| it.body.is_none()) {
+                self.mark_gap();
+            }
+            offers.extend(loaded);
+        }
+        Ok(offers)
+    }
+}
+
+/// Returns `None` if a version that the unit needs is no longer at hand.
+async fn load_unit(store: &Store, unit: &Unit) -> Result<Option<Vec<Offer>>, StorageError> {
+    let mut offers = Vec::new();
+    for entry in unit {
+        let FeedEntry { key, header, body, .. } = &**entry;
+        let offer = match body {
+            Some(_) => Some(Offer { key: key.clone(), header: header.clone(), body: body.clone() }),
+            None => store.shared_ranges().offer(key.clone(), PART_BYTES).await?,
+        };
+        let Some(offer) = offer.filter(|it| may_stand_in(&it.header, header)) else {
+            return Ok(None);
+        };
+        offers.push(offer);
+    }
+    Ok(Some(offers))
 }
 
 pub(super) fn revocations_tag(system: &SystemSet) -> ShortId {

@@ -9,6 +9,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::deliveries::Deliveries;
 use super::push_queue::PushQueue;
 use super::status_record::Status;
 use super::{Hub, TICK};
@@ -19,7 +20,7 @@ use crate::site::chunks::IncomingValue;
 use crate::site::{LinkError, idle_timeout};
 use kvs_core::model::{CaHash, Key, Share, SiteNumber, SiteRecord};
 use kvs_core::proto::context::Run;
-use kvs_core::proto::site::{CloseReason, Hello};
+use kvs_core::proto::site::{CloseReason, Hello, OutboxState};
 use kvs_core::proto::wire::RUNS_MAX;
 use kvs_store::ClockReading;
 
@@ -35,6 +36,10 @@ pub(super) struct SiteConnection {
     pub first_request_at: OnceLock<Instant>,
     /// A time before the site began its present or next session.
     pub before_session: Mutex<Instant>,
+    /// What the site has last said about its writes. One that runs 0.5.0 says nothing.
+    pub outbox: Mutex<Option<OutboxState>>,
+    /// When it was last asked for a session because a client is waiting for its writes.
+    pub hurried_at: Mutex<Option<Instant>>,
     /// The CAs that the site was told of.
     pub authorities: Vec<CaHash>,
     pub push_queue: PushQueue,
@@ -44,6 +49,8 @@ pub(super) struct SiteConnection {
     pub busy: tokio::sync::Mutex<Duration>,
     /// Held while a value of the large lane is sent, so that a site ties up the memory of only one.
     pub fetching: tokio::sync::Mutex<()>,
+    /// The same for the answer to the last step of a session.
+    pub changing: tokio::sync::Mutex<()>,
     pub ended: CancellationToken,
     pub ending: Mutex<Option<LinkError>>,
 }
@@ -106,6 +113,7 @@ pub(super) struct SiteEntry {
     pub incoming_permit: Option<OwnedSemaphorePermit>,
     /// `None` until it has been read.
     pub status: Option<Status>,
+    pub deliveries: Deliveries,
 }
 
 #[derive(Default)]

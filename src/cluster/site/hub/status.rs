@@ -16,7 +16,7 @@ use super::{Hub, SiteError};
 use crate::site::idle_timeout;
 use kvs_core::model::site::below;
 use kvs_core::model::{Key, Member, SiteNumber, SiteRecord, Timestamp};
-use kvs_core::proto::site::{CloseReason, HEALTH_PROTOCOL, Hello, SiteFault};
+use kvs_core::proto::site::{CloseReason, Hello, SiteFault};
 use kvs_store::{StorageError, Usage, WriteError};
 
 /// Changes are gathered for this long, since many sites often arrive together.
@@ -37,6 +37,17 @@ pub enum SiteState {
     Never,
 }
 
+impl SiteState {
+    /// Its name in responses.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Connected => "connected",
+            Self::Away => "away",
+            Self::Never => "never",
+        }
+    }
+}
+
 /// A site, and what the members know of it.
 #[derive(Clone, Debug)]
 pub struct SiteView {
@@ -50,6 +61,11 @@ pub struct SiteView {
     pub last_contact_at: Option<Timestamp>,
     /// Whether it is connected, and known to have all that its hub has for it.
     pub is_up_to_date: bool,
+    /// How many unsent writes it had when it last said.
+    pub unsent: Option<u64>,
+    /// This member has all of its writes from before this time, unless some have only reached a member
+    /// that it has not [synced](Hub::synced_members) with.
+    pub complete_until: Option<Timestamp>,
     /// The version of kvs that it runs.
     pub software: Option<String>,
     /// The number of its unresolved reports.
@@ -58,7 +74,7 @@ pub struct SiteView {
     pub usage: Usage,
     /// What its hub has found wrong. [`Self::problems`] has the whole list.
     pub error: Option<String>,
-    /// What it last said of itself. `None` if it has not, as 0.1.0 cannot.
+    /// What it last said of itself. `None` if it has not reported yet.
     pub faults: Option<Vec<SiteFault>>,
     /// Whether it will stop sending unless every member is reached again, or retired.
     pub is_nearing_cap: bool,
@@ -138,7 +154,20 @@ impl Hub {
             }
             _ => latest.is_some_and(|it| it.is_up_to_date),
         });
+        let complete_until = if is_cloned {
+            // Each machine only speaks for its own writes.
+            None
+        } else if latest.is_some() || self.has_started(&record).map_err(WriteError::from)? {
+            let context = self.store().sessions().context();
+            self.site_table().entry(&record).deliveries.complete_until(&all, &context, now)
+        } else {
+            // A site takes no write before a hub has served it.
+            Some(now)
+        };
+        let unsent = latest.and_then(|it| self.site_table().entry(&record).deliveries.unsent(it));
         Ok(SiteView {
+            unsent,
+            complete_until,
             record,
             state: match (presence, latest) {
                 (Some(_), _) => SiteState::Connected,
@@ -322,7 +351,7 @@ impl Hub {
 
     pub(super) fn record_arrival(
         &self,
-        &SiteConnection { ref site, ref hello, id: connection, protocol, .. }: &SiteConnection,
+        &SiteConnection { ref site, ref hello, id: connection, .. }: &SiteConnection,
         software: String,
         is_cloned: bool,
     ) {
@@ -336,12 +365,13 @@ impl Hub {
             status.presence =
                 Some(Presence { connection, since: now, hub_started_at, process, is_metered });
             let was_just_here = status.heard_at.is_some_and(|at| now.distance(at) < FAULTS_KEPT);
-            status.faults.take_if(|_| !was_just_here || protocol < HEALTH_PROTOCOL);
+            status.faults.take_if(|_| !was_just_here);
             status.told = Some((site.key, site.hubs.clone()));
             status.heard_at = Some(now);
             status.judged_at = now;
             status.is_up_to_date = false;
             status.error = None;
+            status.left_at = None;
             status.software = Some(software);
             if is_cloned {
                 status.cloned_key = Some(site.key);

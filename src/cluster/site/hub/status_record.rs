@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use kvs_core::model::{HubAddress, SiteKey, Timestamp};
-use kvs_core::proto::site::SiteFault;
+use kvs_core::proto::site::{Delivery, SiteFault};
 
 /// A status is renewed this often, so that the last contact is roughly right if the hub crashes.
 const RENEW_AFTER: Duration = Duration::from_secs(6 * 3600);
@@ -36,6 +36,15 @@ pub(super) struct Status {
     /// The site has delivered all the writes that it made before this time, by the hub's clock.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub complete_until: Option<Timestamp>,
+    /// Like `complete_until`, but it stands still while writes may have been lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delivered: Option<Delivery>,
+    /// How many unsent writes the site has last had.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsent: Option<u64>,
+    /// When the site delivered its last writes and stopped for good, unless it has returned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub left_at: Option<Timestamp>,
     /// What `complete_until` was when it last caused a write.
     #[serde(skip)]
     pub renewed_until: Option<Timestamp>,
@@ -69,10 +78,11 @@ impl Status {
         self.error.take_if(|error| error == NEWER_TERMS);
     }
 
-    /// Whether it is worth writing in place of `old`. Every session moves `complete_until`, so that
+    /// Whether it is worth writing in place of `old`. Every session moves the site's progress, so that
     /// only goes along with other changes.
     pub(super) fn differs_from(&self, old: Self) -> bool {
-        *self != Self { complete_until: self.complete_until, ..old }
+        let Self { complete_until, unsent, .. } = *self;
+        *self != Self { complete_until, unsent, delivered: self.delivered.clone(), ..old }
     }
 
     /// Takes note of a session's end. `complete_until` is a time before the session, if that was

@@ -5,7 +5,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, timeout};
@@ -13,19 +12,21 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::Site;
+use super::downloads::Downloads;
 use super::pacer::{Liveness, Pacer, SyncError, TICK};
-use crate::lanes::{LANES_PROTOCOL, Lane, PerLane};
+use super::searches::Order;
+use crate::lanes::{Lane, PerLane};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
-use crate::site::chunks::IncomingValue;
 use crate::site::queue::KeyQueue;
 use crate::site::{HANDOVER_WAIT, LinkError, clock_skew_reason, receive, send, shutdown_reason};
 use kvs_core::model::member::SyncResult;
-use kvs_core::model::{Share, SiteScope, Timestamp};
-use kvs_core::proto::context::{CausalContext, Run};
+use kvs_core::model::{Dot, Key, Share, Timestamp};
+use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{
     CloseReason, Difference, HeldRecord, HubResponse, Progress, SiteRequest, Welcome,
 };
-use kvs_store::ClockReading;
+use kvs_core::proto::unit::UNITS_PROTOCOL;
+use kvs_store::{ClockReading, HubMergeResult, Txns};
 
 /// How long after a hub has announced its stop a request may wait for the next hub.
 const MOVE_WAIT: Duration = Duration::from_secs(4);
@@ -48,39 +49,25 @@ pub(super) struct Connection {
     changed: Notify,
 }
 
-/// What the next connection goes on with, so that even a brief contact makes progress.
-#[derive(Default)]
-pub(super) struct Downloads {
-    scope: SiteScope,
-    /// The ranges that are left to compare: the start, the end, and whether it is known to differ.
-    pub ranges: BTreeMap<Bytes, (Bytes, bool)>,
-    /// The keys whose values have to be fetched.
-    pub lacking: PerLane<KeyQueue>,
-    pub incoming: PerLane<IncomingValue>,
-}
-
-impl Downloads {
-    pub(super) fn is_idle(&self) -> bool {
-        Lane::ALL.into_iter().all(|lane| self.lacking[lane].is_idle())
-    }
-}
-
 #[derive(Default)]
 pub(super) struct Work {
     pub downloads: Downloads,
-    /// The keys whose records the hub may lack, and those whose large values it does lack.
+    pub order: Order,
+    /// The writes of each large transaction, by its first dot, until the hub has answered.
+    pub large_txns: PerLane<BTreeMap<Dot, Vec<(Dot, Key)>>>,
+    /// The keys whose records need no order and which the hub may lack, and those whose large values it does lack.
     pub to_push: KeyQueue,
     pub to_upload: PerLane<KeyQueue>,
     /// The writes that the hub has acknowledged since the session began.
     pub pushed: CausalContext,
     /// The site's dots that the hub is known to have seen. It may never have had their records.
     pub seen: CausalContext,
-    /// The writes that the session confirms if it is complete: those from before it began.
-    pub to_confirm: Option<Run>,
     /// Each waits for a session that has yet to begin.
     pub sync_waiters: Vec<oneshot::Sender<SyncResult>>,
     /// Whether a push has begun a download. The hub learns of its end only from a session.
     pub owes_session: bool,
+    /// Whether the hub's transactions are stored in pieces. It is decided when the first is deferred.
+    pub is_hurried: Option<bool>,
     /// Whether the writes that the scope forbids become reports, instead of waiting.
     pub accepts_loss: bool,
     pub pacer: Pacer,
@@ -103,19 +90,10 @@ impl Connection {
         link: HubLink,
         welcome: Welcome,
         uploaded: PerLane<Progress>,
-        mut downloads: Downloads,
+        downloads: Downloads,
     ) -> Self {
         let scope = welcome.terms.scope.clone();
-        if downloads.scope != scope {
-            downloads = Downloads { scope: scope.clone(), ..Downloads::default() };
-        }
-        for lane in Lane::ALL {
-            downloads.lacking[lane].requeue_in_flight();
-        }
-        if welcome.protocol < LANES_PROTOCOL {
-            // This hub would refuse a stream for the medium lane. The next comparison finds its keys.
-            downloads.lacking.medium = KeyQueue::default();
-        }
+        let downloads = downloads.resume(&scope, (welcome.id, welcome.protocol));
         let pacer = Pacer::new(site.settings());
         Self {
             share: Arc::new(Share::new(site.0.node.join.id, scope)),
@@ -200,11 +178,6 @@ impl Connection {
         self.link.close(Closed::Lost);
     }
 
-    /// Returns the lane for a value of this size.
-    pub(super) fn lane(&self, size: u64) -> Lane {
-        Lane::in_protocol(self.welcome.protocol, size)
-    }
-
     fn hub_time(&self) -> Timestamp {
         let (reading, at) = *self.hub_clock.lock();
         reading.plus(self.site.clock().instant() - at)
@@ -236,7 +209,13 @@ impl Connection {
         let work = self.work();
         work.pacer.is_up_to_date()
             && work.downloads.is_idle()
+            && work.downloads.deferred.is_empty()
             && self.site.store().site().unsent() == 0
+    }
+
+    /// A hub of 0.5.0 takes and sends each record on its own.
+    pub(super) fn has_units(&self) -> bool {
+        self.welcome.protocol >= UNITS_PROTOCOL
     }
 
     pub(super) fn expect_answer(&self) {
@@ -278,31 +257,51 @@ impl Connection {
     /// Applies the hub's decisions, and queues what follows from them. If they answer a request, and
     /// were not merely pushed, `listed` has the records that the site named in the request. A newer
     /// record on the site then means that the hub lacks it.
+    ///
+    /// What belongs to a transaction is not stored, but returned with the other results.
     pub(super) async fn merge_from_hub(
         &self,
-        differences: Vec<Difference>,
+        mut differences: Vec<Difference>,
         listed: Option<&[HeldRecord]>,
-    ) -> Result<(), LinkError> {
+    ) -> Result<HubMergeResult, LinkError> {
         let count = differences.iter().filter(|it| it.held.is_some()).count() as u64;
         let store = self.site.store();
         let checked = store
             .blocking(|_| differences.iter().all(Difference::is_intact).then_some(differences));
-        let differences =
+        differences =
             checked.await.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
-        let followed = store.site().apply_differences(&self.share, differences).await?;
+        self.work().downloads.deferred.complete(&mut differences);
+        let txns = if self.has_units() { Txns::Defer } else { Txns::Store };
+        let followed = store.site().apply_differences(&self.share, differences, txns).await?;
         self.count_records("received", count);
+        self.follow_up(&followed, listed, count);
+        Ok(followed)
+    }
+
+    /// Stores what has been deferred, in one commit.
+    pub(super) async fn store_unit(&self, unit: Vec<Difference>) -> Result<(), LinkError> {
+        let stored = self.site.store().site().apply_differences(&self.share, unit, Txns::Store);
+        self.follow_up(&stored.await?, None, 0);
+        Ok(())
+    }
+
+    fn follow_up(&self, followed: &HubMergeResult, listed: Option<&[HeldRecord]>, count: u64) {
         self.update_work(|work| {
             work.traffic.records_received += count;
             work.owes_session |= listed.is_none() && !followed.lacking.is_empty();
-            for (key, size) in followed.lacking {
-                work.downloads.lacking[self.lane(size)].push(key);
+            for (key, size) in &followed.lacking {
+                work.downloads.lacking[Lane::of(*size)].push(key.clone());
             }
             if followed.is_full {
                 work.pacer.on_error(SyncError::DiskFull);
+                work.downloads.deferred.since = None;
             }
             if let Some(listed) = listed {
-                work.to_push.extend(followed.newer);
-                if let Some(key) = followed.waiting {
+                if !followed.lacking.is_empty() {
+                    work.downloads.await_lacking();
+                }
+                work.to_push.extend(followed.newer.iter().cloned());
+                if let Some(key) = followed.waiting.clone() {
                     work.pacer.on_error(SyncError::OutOfScope(key));
                 }
                 // Any other record has come from this hub since, and has overtaken the answer.
@@ -311,7 +310,6 @@ impl Connection {
                 }
             }
         });
-        Ok(())
     }
 
     pub(super) fn count_records(&self, direction: &'static str, count: u64) {

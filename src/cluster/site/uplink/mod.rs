@@ -1,28 +1,35 @@
 //! A site's side: it keeps a connection to one hub, and syncs over it.
 //!
-//! `search` finds the hub. On the `connection`, `push` sends the site's writes, `receive` merges
-//! the hub's, and `session` finds what both have missed. Each kind of traffic has a stream of its
-//! own, and they share the link equally, so a new write never waits for a backlog. The `pacer`
-//! decides whether the hub is alive, and when a sync session is due. Each session begins with the
-//! `outbox`. `copies` remembers which writes the hub has stored, and `demand` limits the sessions that
-//! waiting clients cause.
+//! `search` finds the hub. On the `connection`, `ordered` sends the site's small writes in order, and
+//! `large_txns` and `push` send the others. `receive` merges the hub's writes, `session` finds what
+//! both have missed, and `deferred` holds the hub's transactions until they are whole. Each kind of
+//! traffic has a stream of its own, and they share the link equally. The `pacer` decides whether the
+//! hub is alive, and when a sync session is due. Each session begins with the `outbox`. `copies`
+//! remembers which writes the hub has stored, and `demand` limits the sessions that waiting clients
+//! cause.
 
 mod connection;
 mod copies;
+mod deferred;
 mod demand;
+mod downloads;
+mod large_txns;
+mod ordered;
 mod outbox;
 mod pacer;
 mod push;
 mod receive;
 mod search;
+mod searches;
 mod session;
+mod unit;
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use futures_util::future::{try_join_all, try_join5};
+use futures_util::future::{try_join_all, try_join3, try_join5};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, oneshot, watch};
@@ -33,13 +40,14 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use super::{HANDOVER_POLL, LinkError, send};
 use crate::lanes::Lane;
 use crate::peer::{HubDialer, Stream, StreamKind};
-use connection::{Connection, Downloads};
+use connection::Connection;
 use demand::{Demand, Token, token_of};
+use downloads::Downloads;
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{HubAddress, Key, NodeId, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::element::ShortId;
-use kvs_core::proto::site::{FAULTS_MAX, HEALTH_PROTOCOL, Join, SiteFault, SiteRequest, Terms};
+use kvs_core::proto::site::{FAULTS_MAX, Join, SiteFault, SiteRequest, Terms};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::SyncConfig;
 use kvs_runtime::telemetry::Metrics;
@@ -49,6 +57,8 @@ use search::{Greeting, Search};
 
 /// How long to wait for the hub's reason after it has closed a stream, besides a round trip.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
+/// How long a site that leaves waits for a session.
+const LEAVE_WAIT: Duration = Duration::from_secs(10);
 
 /// What a site needs from the rest of the node.
 pub struct SiteParts {
@@ -131,6 +141,8 @@ struct State {
     confirmed: CausalContext,
     /// Includes every write that an operator has told this process to give up. No hub will get it.
     abandoned: CausalContext,
+    /// Whether this process will take no more writes. A hub may have been told so.
+    has_stopped_writes: bool,
 }
 
 /// A stream for a request that the hub runs.
@@ -172,6 +184,14 @@ impl Site {
         }
     }
 
+    /// Whether the site is connected, and knows of nothing that it has yet to fetch or compare.
+    pub fn has_finished_downloads(&self) -> bool {
+        self.connection().is_ok_and(|connection| {
+            let downloads = &connection.work().downloads;
+            downloads.is_idle() && downloads.ranges.is_empty() && downloads.deferred.is_empty()
+        })
+    }
+
     /// Tells the hub what is wrong with this site, now or on the next connection.
     pub fn set_faults(&self, mut faults: Vec<SiteFault>) {
         faults.sort();
@@ -190,6 +210,36 @@ impl Site {
             work.sync_waiters.push(waiter);
         });
         report.await.map_err(|_| "the connection to the hub was lost".to_owned())
+    }
+
+    /// Stops taking writes, delivers all, and tells the hub that none will follow. The caller must stop
+    /// the node afterwards.
+    ///
+    /// # Errors
+    /// Says why some writes may be unsent. The site then takes writes again, unless a hub may have
+    /// been told that it does not.
+    pub async fn leave(&self) -> Result<(), String> {
+        let admission = self.store().admission();
+        let deliver = || async {
+            // Writes that are under way commit before this.
+            self.store().feed().position_after_barrier().await;
+            let report = timeout(LEAVE_WAIT, self.sync()).await;
+            let report = report.map_err(|_| "it is offline, or still sending".to_owned())??;
+            let is_sent = self.store().site().unsent() == 0;
+            report.error.or((!is_sent).then(|| "some are unsent".to_owned())).map_or(Ok(()), Err)
+        };
+        if admission.stop_writes() {
+            let prepare = async {
+                deliver().await?;
+                // A write after a reboot would otherwise be unknown to the hub.
+                self.store().site().require_hub_at_next_start().await.map_err(|it| it.to_string())
+            };
+            prepare.await.inspect_err(|_| admission.resume_writes())?;
+            self.state().has_stopped_writes = true;
+        }
+        deliver()
+            .await
+            .map_err(|why| format!("{why}; it takes no writes until it is restarted online"))
     }
 
     /// Whether the site is known to show these writes, or what has replaced them.
@@ -370,9 +420,6 @@ async fn run_connection(
 
 /// This has a stream of its own and needs no write, so it works whatever the disk does.
 async fn report_faults(connection: &Connection) -> Result<Infallible, LinkError> {
-    if connection.welcome.protocol < HEALTH_PROTOCOL {
-        return std::future::pending().await;
-    }
     let mut faults = connection.site.0.faults.subscribe();
     let mut stream = connection.link.open(StreamKind::Session).await?;
     loop {
@@ -393,7 +440,11 @@ async fn run_sync(
     // The feed begins before the search for unsent writes, so none is missed by both.
     let feed = connection.site.store().feed().read_from_now();
     let requests = Box::pin(try_join5(
-        push::run_push(connection, feed),
+        try_join3(
+            ordered::watch_writes(connection, feed),
+            ordered::run_sender(connection),
+            try_join_all(Lane::ALL.map(|lane| large_txns::run_sender(connection, lane))),
+        ),
         push::run_backlog(connection, Backlog::Records),
         try_join_all(Lane::ALL.map(|lane| push::run_backlog(connection, Backlog::Values(lane)))),
         session::run_anti_entropy(connection),

@@ -6,65 +6,97 @@
 
 use super::connection::Connection;
 use super::pacer::SyncError;
+use super::searches::Search;
 use super::session::Session;
-use crate::lanes::Lane;
-use crate::site::{LinkError, chunks};
+use crate::lanes::{Lane, hash_and_size};
+use crate::site::LinkError;
 use kvs_core::model::site::{ALL_KEYS, only};
 use kvs_core::model::{Dot, Key};
 use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::{Difference, HubResponse, Offer, Removal, SiteRequest};
-use kvs_store::{OutboxBatch, StorageError, Store};
+use kvs_store::{StorageError, Store, Txns};
 
-impl Session<'_> {
+impl Connection {
     /// Queues the writes that the hub lacks, oldest first. They need no comparison, so they leave at
-    /// once. Returns the gaps to claim when they have arrived.
-    pub(super) async fn queue_outbox(&mut self, with_floor: bool) -> Result<Vec<Run>, LinkError> {
-        let connection = self.connection;
-        let share = connection.share.clone();
-        let seen = connection.work().seen.clone();
+    /// once.
+    pub(super) async fn queue_outbox(
+        &self,
+        with_floor: bool,
+        is_first: bool,
+    ) -> Result<Search, LinkError> {
+        let (share, seen) = (self.share.clone(), self.work().seen.clone());
         let read = move |store: &Store| store.site().outbox(&share, &seen, with_floor);
-        let mut unclaimed = Vec::new();
-        for OutboxBatch { records, gaps } in connection.site.store().blocking(read).await? {
-            if !unclaimed.is_empty() {
-                let watermark = connection.work().to_push.watermark();
-                connection.wait_until(|work| work.to_push.has_finished(watermark)).await;
-                self.claim(unclaimed).await?;
-            }
-            unclaimed = gaps;
-            for (dot, key) in records {
-                self.queue(dot, key).await?;
-            }
+        let mut outbox = self.site.store().blocking(read).await?;
+        for (dot, key) in &outbox.records {
+            let begun_in = if is_first { self.lane_of_begun_upload(key).await? } else { None };
+            self.queue(*dot, key, begun_in);
         }
-        Ok(unclaimed)
+        let (last, gaps) =
+            (outbox.records.last().map(|(dot, _)| *dot), std::mem::take(&mut outbox.gaps));
+        let number =
+            self.update_work(|work| work.order.replace(self.has_units().then_some(outbox)));
+        Ok(Search { number, last, gaps })
     }
 
-    async fn queue(&mut self, dot: Dot, key: Key) -> Result<(), StorageError> {
-        let share = &self.connection.share;
-        let begun_in = self.lane_of_begun_upload(&key).await?;
-        self.connection.update_work(|work| {
-            if share.owns(dot.actor) && share.may_write(&key) {
-                begun_in.map_or(&mut work.to_push, |lane| &mut work.to_upload[lane]).push(key);
-            } else if share.holds(&key) && (work.seen.contains(dot) || work.pacer.was_complete()) {
-                // The hub would refuse it, but seems to have it already.
-                work.downloads.lacking.large.push(key);
+    /// Queues a write unless it belongs in the ordered queue.
+    fn queue(&self, dot: Dot, key: &Key, begun_in: Option<Lane>) {
+        let (share, work) = (&self.share, &mut *self.work());
+        if share.owns(dot.actor) && share.may_write(key) {
+            if let Some(lane) = begun_in {
+                work.to_upload[lane].push(key.clone());
+            } else if !self.is_ordered(key) {
+                work.to_push.push(key.clone());
             }
-        });
-        Ok(())
+        } else if share.holds(key) && (work.seen.contains(dot) || work.pacer.was_complete()) {
+            // The hub would refuse it, but seems to have it already.
+            work.downloads.lacking.large.push(key.clone());
+        }
     }
 
     /// Returns the lane in which the hub has a part of this value, if it has one. Sending another
     /// value in that lane first would discard the part.
-    async fn lane_of_begun_upload(&mut self, key: &Key) -> Result<Option<Lane>, StorageError> {
-        let Connection { site, uploaded, .. } = self.connection;
-        if !self.is_first || Lane::ALL.into_iter().all(|lane| uploaded[lane].offset == 0) {
+    async fn lane_of_begun_upload(&self, key: &Key) -> Result<Option<Lane>, StorageError> {
+        let Self { site, uploaded, .. } = self;
+        if Lane::ALL.into_iter().all(|lane| uploaded[lane].offset == 0) {
             return Ok(None);
         }
         let offer = site.store().shared_ranges().offer(key.clone(), 0).await?;
         Ok(offer.and_then(|Offer { header, .. }| {
-            let lane = self.connection.lane(header.content.size());
+            let lane = Lane::of(header.content.size());
             let begun = uploaded[lane];
-            (begun.offset > 0 && begun.hash == chunks::hash_of(&header)).then_some(lane)
+            (begun.offset > 0 && begun.hash == hash_and_size(&header).0).then_some(lane)
         }))
+    }
+}
+
+impl Session<'_> {
+    /// Claims the gaps that no unit has covered, such as those of large values, and a floor.
+    pub(super) async fn claim_gaps(&mut self, mut gaps: CausalContext) -> Result<(), LinkError> {
+        let connection = self.connection;
+        let site = connection.site.store().site();
+        let unsent = connection.site.store().sessions().context();
+        gaps.remove(&connection.work().seen.without(&unsent));
+        // The hub must not count a write as seen while its successor is held up.
+        if connection.has_units() && connection.work().pacer.outcome().is_held_up() {
+            let own = Run::from(connection.share.number()).into();
+            let overwritten = unsent.intersection(&own).intersection(&gaps);
+            if connection.work().pacer.is_stuck_at_cap() {
+                // These gaps may be all that keeps the successors from joining a run.
+                connection
+                    .site
+                    .0
+                    .node
+                    .metrics
+                    .backlogs_split
+                    .inc_by((!overwritten.is_empty()).into());
+            } else {
+                gaps.remove(&overwritten);
+            }
+        }
+        for batch in gaps.runs().collect::<Vec<_>>().chunks(site.unit_runs_max()) {
+            self.claim(batch.to_vec()).await?;
+        }
+        Ok(())
     }
 
     /// Asks the hub to count these dots as seen, and learns which it has accepted.
@@ -153,7 +185,7 @@ impl Session<'_> {
                 _ => dropped.push(Difference { key, goes: Some((dot, why)), held: None }),
             }
         }
-        site.store().site().apply_differences(share, dropped).await?;
+        site.store().site().apply_differences(share, dropped, Txns::Store).await?;
         Ok(())
     }
 

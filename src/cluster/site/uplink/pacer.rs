@@ -55,6 +55,7 @@ pub(super) enum SyncError {
 
 /// How things have gone since the latest session began.
 #[derive(Clone, Default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about the session")]
 pub(super) struct Outcome {
     pub sync_error: Option<SyncError>,
     /// Whether some record of the hub's has not been stored.
@@ -62,13 +63,19 @@ pub(super) struct Outcome {
     /// The size of the smallest value that the hub has postponed.
     postponed_size: Option<u64>,
     is_at_cap: bool,
+    /// Whether some of the site's writes have been postponed, or have been left to the next session.
+    is_held_up: bool,
     /// Whether the hub has taken a claim or a part of the backlog.
     has_progressed: bool,
 }
 
 impl Outcome {
     pub(super) fn is_complete(&self) -> bool {
-        self.sync_error.is_none() && !self.has_missed
+        self.sync_error.is_none() && !self.has_missed && !self.is_held_up
+    }
+
+    pub(super) fn is_held_up(&self) -> bool {
+        self.is_held_up
     }
 
     pub(super) fn session_end(&self) -> SessionEnd {
@@ -242,6 +249,7 @@ impl Pacer {
 
     pub(super) fn on_error(&mut self, sync_error: SyncError) {
         self.outcome.has_missed |= sync_error == SyncError::DiskFull;
+        self.outcome.is_held_up |= matches!(sync_error, SyncError::Waiting(_) | SyncError::AtCap);
         self.hub_lacks_record |= sync_error == SyncError::HubBehind;
         // The cap is often only a result of the other error.
         if sync_error != SyncError::AtCap || self.outcome.sync_error.is_none() {
@@ -251,6 +259,13 @@ impl Pacer {
         if self.synced.take().is_some() {
             self.request_session();
         }
+    }
+
+    /// A write has been replaced by one that belongs in another queue. The session may no longer be
+    /// waiting for that.
+    pub(super) fn write_moved(&mut self) {
+        self.outcome.is_held_up = true;
+        self.request_session();
     }
 
     /// A value of the hub's has to be fetched again.
@@ -269,6 +284,12 @@ impl Pacer {
     pub(super) fn cap_reached(&mut self) {
         self.outcome.is_at_cap = true;
         self.on_error(SyncError::AtCap);
+    }
+
+    /// Whether nothing but the cap has kept a session with a floor from getting anywhere.
+    pub(super) fn is_stuck_at_cap(&self) -> bool {
+        let Outcome { sync_error, has_progressed, .. } = &self.outcome;
+        self.claims_floor && *sync_error == Some(SyncError::AtCap) && !has_progressed
     }
 
     /// Without this, a site at its quota or cap would send all of its values in every session.

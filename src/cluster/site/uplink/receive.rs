@@ -34,9 +34,7 @@ pub(super) async fn receive_messages(
         };
         match message {
             HubMessage::Records(offers) => {
-                connection
-                    .merge_from_hub(offers.into_iter().map(Difference::from).collect(), None)
-                    .await?;
+                connection.merge_pushed(offers).await?;
                 send(stream, &SiteMessage::Ack).await?;
             }
             HubMessage::SessionDue => connection.update_work(|work| work.pacer.request_session()),
@@ -64,7 +62,10 @@ pub(super) async fn receive_messages(
             }
             HubMessage::Stopping => return Err(connection.drain().await),
             HubMessage::Close(reason) => return Err(reason.into()),
-            HubMessage::Welcome(_) | HubMessage::MediumProgress(_) | HubMessage::Identify => {
+            HubMessage::Welcome(_)
+            | HubMessage::MediumProgress(_)
+            | HubMessage::Identify
+            | HubMessage::DataLost => {
                 return Err(LinkError::unexpected());
             }
         }
@@ -117,7 +118,7 @@ async fn store_fetched(
                 connection.work().pacer.value_missed();
             }
         }
-        connection.merge_from_hub(vec![*difference], Some(held.as_slice())).await?;
+        connection.merge_fetched(*difference, held.as_slice()).await?;
     } else if let Some(HeldRecord { dot, .. }) = held {
         // The hub has the same record, which is as good as an acknowledgement.
         connection.site.store().site().mark_sent(Run(dot, dot).into()).await?;
@@ -128,5 +129,5 @@ async fn store_fetched(
             work.pacer.request_session();
         }
     });
-    Ok(())
+    connection.store_pushed_units().await
 }

@@ -230,9 +230,14 @@ impl<'a> Search<'a> {
                 let directory = DataDirectory {
                     created_at: site.store().identity().joined_at,
                     has_lost_data: site.store().blocking(|it| it.site().has_lost_data()).await,
+                    has_been_served: site.store().blocking(|it| it.site().has_been_served()).await,
                 };
                 hello_at = site.clock().instant();
                 send(&mut stream, &directory).await?;
+                message = receive(&mut stream).await?;
+            }
+            if message == HubMessage::DataLost {
+                site.store().site().note_lost_data().await?;
                 message = receive(&mut stream).await?;
             }
             let (medium, message) = match message {

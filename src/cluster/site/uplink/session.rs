@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,17 +16,21 @@ use rand::RngExt as _;
 use tokio::time::{sleep, timeout};
 
 use super::connection::{Connection, Requests, Traffic, Work};
+use super::downloads::Holdings;
 use super::pacer::SyncError;
+use super::searches::Search;
 use crate::lanes::Lane;
 use crate::site::LinkError;
 use crate::site::queue::KeyQueue;
 use kvs_core::model::Timestamp;
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::site::KeyRange;
-use kvs_core::proto::context::{CausalContext, Run, SITE_RUNS_MAX};
+use kvs_core::proto::context::{CausalContext, SITE_RUNS_MAX};
 use kvs_core::proto::reconcile::Replica as _;
-use kvs_core::proto::site::{Compared, HeldRecord, HubResponse, Inventory, SiteRequest};
-use kvs_store::{StorageError, Store};
+use kvs_core::proto::site::{
+    Compared, DELIVERIES_PROTOCOL, HeldRecord, HubResponse, Inventory, OutboxState, SiteRequest,
+};
+use kvs_store::{Attempt, StorageError, Store};
 
 /// A range that differs is listed if it has at most this many records.
 const LISTED_MAX: usize = 24;
@@ -38,11 +43,16 @@ const ENTRY_BYTES: usize = 32;
 /// Up to this many responses that have arrived together are stored with one sync.
 const PARTS_MAX: usize = 64;
 /// The pause after a comparison that pushes have asked for, since more will follow under load.
-const PAUSE: Duration = Duration::from_millis(200);
+pub(super) const PAUSE: Duration = Duration::from_millis(200);
 
 pub(super) async fn run_anti_entropy(connection: &Connection) -> Result<Infallible, LinkError> {
     let mut rng = connection.site.clock().rng();
-    let mut session = Session { connection, requests: Requests::new(connection), is_first: true };
+    let mut session = Session {
+        connection,
+        requests: Requests::new(connection),
+        is_first: true,
+        described: None,
+    };
     loop {
         let wait = session.run().await?;
         let _ = timeout(PAUSE, connection.wait_until(|work| !work.sync_waiters.is_empty())).await;
@@ -57,6 +67,7 @@ pub(super) struct Session<'a> {
     pub connection: &'a Connection,
     pub requests: Requests<'a>,
     pub is_first: bool,
+    described: Option<OutboxState>,
 }
 
 impl Session<'_> {
@@ -69,35 +80,36 @@ impl Session<'_> {
         let sync_waiters = connection.update_work(|work| {
             work.pacer.session_began();
             work.pushed = CausalContext::default();
-            work.to_confirm = store.sessions().writes_so_far();
             work.traffic = Traffic::default();
             std::mem::take(&mut work.sync_waiters)
         });
+        let to_confirm = store.sessions().writes_so_far();
         let unsent = store.sessions().context();
-        let gaps = self.begin(is_retry || !unsent.is_empty()).await?;
+        let is_first = self.is_first;
+        // Only a session that begins after the last write can speak for it.
+        let is_final = site.state().has_stopped_writes;
+        self.describe_outbox(false).await?;
+        let search = self.begin(is_retry || !unsent.is_empty()).await?;
         // Only what the hub has seen before the comparison is sure to be here after it.
         let awaited = site.state().demand.begin_session(site.clock().instant());
         let seen = self.ask_seen(awaited).await?;
         self.compare_all().await?;
-        // A record can move from the first queue to a lane, so the order matters.
-        self.flush_queue(|work| &work.to_push).await?;
-        for lane in Lane::ALL {
-            self.flush_queue(|work| &work.to_upload[lane]).await?;
-        }
-        if !gaps.is_empty() {
-            self.claim(gaps).await?;
+        if let Some(search) = search {
+            self.deliver(search).await?;
         }
         // A client that waits for a copy must not wait for the downloads too.
-        let has_failed = connection.work().pacer.outcome().sync_error.is_some();
-        let to_confirm = connection.work().to_confirm.filter(|_| !has_failed);
-        if let Some(writes) = to_confirm {
+        let outcome = connection.work().pacer.outcome();
+        let has_failed = outcome.sync_error.is_some() || outcome.is_held_up();
+        if let Some(writes) = to_confirm.filter(|_| !has_failed) {
             site.confirm(&writes.into());
         }
-        for lane in Lane::ALL {
-            self.flush_queue(|work| &work.downloads.lacking[lane]).await?;
+        self.finish_downloads().await?;
+        if is_first && connection.work().downloads.deferred.is_empty() {
+            store.site().end_attempts(Attempt::Download).await?;
         }
         let outcome = connection.work().pacer.outcome();
         let is_complete = outcome.is_complete();
+        self.describe_outbox(is_final).await?;
         let now = site.clock().now();
         let asked_at = site.clock().instant();
         self.ask(&SiteRequest::Finish { now, ending: outcome.session_end() }).await?;
@@ -148,8 +160,52 @@ impl Session<'_> {
         Ok(pause)
     }
 
-    /// Does what comes before the comparison. Returns the gaps to claim once the queues are empty.
-    async fn begin(&mut self, has_backlog: bool) -> Result<Vec<Run>, LinkError> {
+    /// Tells the hub about the site's writes, unless it knows already.
+    async fn describe_outbox(&mut self, is_final: bool) -> Result<(), LinkError> {
+        let store = self.connection.site.store();
+        let has_lost_data = store.blocking(|it| it.site().has_lost_data()).await;
+        let outbox = OutboxState { unsent: store.site().unsent(), has_lost_data, is_final };
+        let is_news = self.described.replace(outbox) != Some(outbox);
+        if is_news && self.connection.welcome.protocol >= DELIVERIES_PROTOCOL {
+            self.requests.send(&SiteRequest::Outbox(outbox)).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the hub has answered all that a search has found, and claims the gaps.
+    async fn deliver(&mut self, Search { number, last, gaps }: Search) -> Result<(), LinkError> {
+        // A record can move from each queue to a later one, so the order matters.
+        self.wait(|work| work.order.answered >= number).await?;
+        self.flush_queue(|work| &work.to_push).await?;
+        for lane in Lane::ALL {
+            self.flush_queue(|work| &work.to_upload[lane]).await?;
+            self.wait(|work| work.large_txns[lane].keys().next().is_none_or(|it| Some(*it) > last))
+                .await?;
+        }
+        self.claim_gaps(gaps).await
+    }
+
+    /// Waits for the values that are lacking, and for the transactions that wait for them.
+    async fn finish_downloads(&mut self) -> Result<(), LinkError> {
+        let connection = self.connection;
+        loop {
+            for lane in Lane::ALL {
+                self.flush_queue(|work| &work.downloads.lacking[lane]).await?;
+            }
+            let (is_done, must_compare) = connection.update_work(|work| {
+                let deferred = &work.downloads.deferred;
+                (deferred.is_empty() || work.pacer.outcome().has_missed, deferred.since.is_none())
+            });
+            if must_compare && !is_done {
+                self.compare_all().await?;
+            } else if is_done || self.try_last_step().await? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Does what comes before the comparison. Returns what it has found in the outbox.
+    async fn begin(&mut self, has_backlog: bool) -> Result<Option<Search>, LinkError> {
         let connection = self.connection;
         if has_backlog && !self.is_first {
             // The hub may have learnt more from other members, or from a copy of this site.
@@ -159,20 +215,25 @@ impl Session<'_> {
             self.report_forbidden_writes().await?;
         }
         let with_floor = connection.work().pacer.claims_floor();
-        let gaps = if has_backlog || with_floor {
-            self.queue_outbox(with_floor).await?
+        let is_first = std::mem::take(&mut self.is_first);
+        // A new hub may lack writes that another has acknowledged.
+        let search = if has_backlog || with_floor || is_first {
+            Some(connection.queue_outbox(with_floor, is_first).await?)
         } else {
-            Vec::new()
+            None
         };
-        if std::mem::take(&mut self.is_first) {
+        if let Some(Search { number, .. }) = search.as_ref().filter(|_| is_first) {
             // The site's own writes go first, and then what the last connection left undone.
             let watermark = connection.work().to_push.watermark();
-            connection.wait_until(|work| work.to_push.has_taken(watermark)).await;
+            let is_sent =
+                |work: &Work| work.order.sent >= *number && work.to_push.has_taken(watermark);
+            connection.wait_until(is_sent).await;
             self.compare_rest().await?;
+            self.try_last_step().await?;
         }
         // Every session does this, since a client may write outside the scope just as that changes.
         self.drop_out_of_scope().await?;
-        Ok(gaps)
+        Ok(search)
     }
 
     pub(super) async fn ask(&mut self, request: &SiteRequest) -> Result<(), LinkError> {
@@ -207,26 +268,29 @@ impl Session<'_> {
         Ok(())
     }
 
-    /// Waits for the keys that are in a queue now. A large value can take hours, so what the pushes
-    /// miss meanwhile is compared without waiting for the next session.
+    /// Waits for the keys that are in a queue now.
     async fn flush_queue(&mut self, queue: impl Fn(&Work) -> &KeyQueue) -> Result<(), LinkError> {
+        let watermark = queue(&self.connection.work()).watermark();
+        self.wait(|work| queue(work).has_finished(watermark)).await
+    }
+
+    /// Waits until `is_done`. A large value can take hours, so what the pushes miss meanwhile is compared
+    /// and stored without waiting for the next session.
+    async fn wait(&mut self, is_done: impl Fn(&Work) -> bool) -> Result<(), LinkError> {
         let connection = self.connection;
-        let watermark = queue(&connection.work()).watermark();
         loop {
             let is_due = async {
                 sleep(PAUSE).await;
                 connection.wait_until(|work| work.pacer.is_comparison_due()).await;
             };
+            let is_last_step_due = |work: &Work| work.downloads.last_step_since().is_some();
             tokio::select! {
                 biased;
-                () = connection.wait_until(|work| queue(work).has_finished(watermark)) => {
-                    return Ok(());
+                () = connection.wait_until(&is_done) => return Ok(()),
+                () = connection.wait_until(is_last_step_due) => {
+                    self.try_last_step().await?;
                 }
                 () = is_due => self.compare_all().await?,
-            }
-            // A busy key leaves gaps meanwhile, and they would take the hub to its cap.
-            if connection.site.store().sessions().context().len() > SITE_RUNS_MAX / 2 {
-                self.queue_outbox(false).await?;
             }
         }
     }
@@ -235,21 +299,29 @@ impl Session<'_> {
         let all = self.connection.share.ranges.iter().cloned();
         self.connection.update_work(|work| {
             work.pacer.comparison_began();
+            work.downloads.deferred.since = None;
             work.downloads.ranges = all.map(|range| (range.start, (range.end, false))).collect();
         });
+        if self.connection.has_units() {
+            // The answer comes with that to the first comparison, and costs no round trip.
+            self.requests.send(&SiteRequest::Position).await?;
+        }
         self.compare_rest().await
     }
 
     async fn compare_rest(&mut self) -> Result<(), LinkError> {
         let connection = self.connection;
         let mut bytes_max = REQUEST_BYTES_MIN;
+        let deferred = Arc::new(connection.work().downloads.deferred.holdings());
         loop {
             let mut ranges = connection.work().downloads.ranges.clone();
             if ranges.is_empty() {
                 return Ok(());
             }
-            let plan =
-                move |store: &Store| (build_inventories(store, &mut ranges, bytes_max), ranges);
+            let deferred = deferred.clone();
+            let plan = move |store: &Store| {
+                (build_inventories(store, &deferred, &mut ranges, bytes_max), ranges)
+            };
             let (described, ranges) = connection.site.store().blocking(plan).await;
             let described = described?;
             connection.work().downloads.ranges = ranges;
@@ -278,8 +350,13 @@ impl Session<'_> {
         let mut parts = 0;
         let mut next = Some(self.requests.receive().await);
         while let Some(response) = next.take() {
-            let HubResponse::Compared(part) = response? else {
-                return Err(LinkError::unexpected());
+            let part = match response? {
+                HubResponse::Compared(part) => part,
+                HubResponse::Position(since) => {
+                    self.connection.work().downloads.deferred.since = since;
+                    return Ok(());
+                }
+                _ => return Err(LinkError::unexpected()),
             };
             all.differences.extend(part.differences);
             all.differs.extend(part.differs);
@@ -289,7 +366,7 @@ impl Session<'_> {
                 next = self.requests.receive().now_or_never();
             }
         }
-        self.connection.merge_from_hub(all.differences, Some(listed)).await?;
+        self.connection.merge_compared(all.differences, listed).await?;
         let ranges = &mut self.connection.work().downloads.ranges;
         for differs in all.differs {
             let range = asked.pop_front().ok_or_else(LinkError::unexpected)?;
@@ -312,6 +389,7 @@ impl Session<'_> {
 /// Describes the first `ranges` in about `bytes_max`. Large ones that differ are split first.
 fn build_inventories(
     store: &Store,
+    deferred: &Holdings,
     ranges: &mut BTreeMap<Bytes, (Bytes, bool)>,
     bytes_max: usize,
 ) -> Result<Vec<(KeyRange, Inventory)>, StorageError> {
@@ -322,11 +400,11 @@ fn build_inventories(
         && let Some((start, (end, differs))) = ranges.range(from.clone()..).next()
     {
         let range = start.clone()..end.clone();
-        // Listing an empty range costs less than its fingerprint, and saves a round trip.
-        let inventory = if *differs || store.sessions().sum(start, Some(end))?.count == 0 {
-            let list = store
-                .shared_ranges()
-                .find(&range, LISTED_MAX + 1, |key, it| Some(HeldRecord::of(key, it)))?;
+        // A fingerprint would leave out the deferred records. Listing an empty range costs less than its
+        // fingerprint, and saves a round trip.
+        let must_list = *differs || deferred.range(range.clone()).next().is_some();
+        let inventory = if must_list || store.sessions().sum(start, Some(end))?.count == 0 {
+            let list = list_holdings(store, deferred, &range)?;
             if let Some(surplus) = list.get(LISTED_MAX) {
                 let mut parts: Vec<_> =
                     store.shared_ranges().split(&range)?.into_iter().map(|it| it.0).collect();
@@ -349,4 +427,20 @@ fn build_inventories(
         described.push((range, inventory));
     }
     Ok(described)
+}
+
+/// Lists the first records of `range` as they will be once the `deferred` ones are stored. Lists more
+/// than [`LISTED_MAX`] if there are more.
+fn list_holdings(
+    store: &Store,
+    deferred: &Holdings,
+    range: &KeyRange,
+) -> Result<Vec<HeldRecord>, StorageError> {
+    let mut list = store.shared_ranges().find(range, LISTED_MAX + 1, |key, header| {
+        (!deferred.contains_key(key.as_bytes())).then(|| HeldRecord::of(key, header))
+    })?;
+    let waiting = deferred.range(range.clone()).filter_map(|(_, held)| held.clone());
+    list.extend(waiting.take(LISTED_MAX + 1));
+    list.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+    Ok(list)
 }

@@ -111,8 +111,8 @@ impl Patch {
         }
     }
 
-    /// Returns the patched value and deducts the cost from `allowance`. A missing value is treated
-    /// as `{}`.
+    /// Returns the patched value, with the final newline that it had, and deducts the cost from
+    /// `allowance`. A missing value is treated as `{}`.
     ///
     /// # Errors
     /// See [`PatchError`]. A patch is never partially applied.
@@ -124,7 +124,10 @@ impl Patch {
         let old = std::str::from_utf8(value.unwrap_or(b"{}")).map_err(|_| PatchError::NotJson)?;
         // Skip the size check here: the value may have been stored under a higher limit.
         allowance.charge_work(0, old.len())?;
-        json::check(old.as_bytes()).map_err(|_| PatchError::NotJson)?;
+        json::check(old.as_bytes()).map_err(|error| {
+            let why = format!("the stored value {}", json::verdict(&error));
+            if error.is_data() { PatchError::Misfit(0, why) } else { PatchError::NotJson }
+        })?;
         let mut text = old.trim().to_owned();
         let last = match self {
             Self::Merge(patch) => {
@@ -144,6 +147,7 @@ impl Patch {
                 operations.len().saturating_sub(1)
             }
         };
+        text.extend(["\r\n", "\n"].into_iter().find(|newline| old.ends_with(newline)));
         allowance.charge(last, text.len())?;
         json::check(text.as_bytes()).map_err(|_| {
             PatchError::Misfit(last, "the patched value would be nested too deeply".to_owned())
@@ -157,15 +161,16 @@ impl PatchOperation {
     fn apply(&self, text: &mut String, absent: bool) -> Result<bool, String> {
         match self {
             Self::Add(to, value) => add(text, to, value.as_str())?,
-            Self::Remove(at) => remove(text, at)?,
+            Self::Remove(at) => drop(remove(text, at)?),
             Self::Replace(at, value) => text.replace_range(find(text, at)?, value.as_str()),
             Self::Move(from, to) => {
                 if to.is_below(from) {
                     return Err(format!("`{from}` cannot be moved into itself"));
                 }
-                let value = slice(text, find(text, from)?).to_owned();
-                if from != to {
-                    remove(text, from)?;
+                if from == to {
+                    find(text, from)?;
+                } else {
+                    let value = remove(text, from)?;
                     add(text, to, &value)?;
                 }
             }
@@ -185,12 +190,12 @@ impl PatchOperation {
 
 fn increment(text: &mut String, at: &Pointer, by: &str, absent: bool) -> Result<(), String> {
     let added = integer(by, "`by`")?;
-    let is_new_counter = absent && at.segments().is_empty() && text == "{}";
+    let is_new_counter = absent && at.is_root() && text == "{}";
     if is_new_counter {
         return add(text, at, by);
     }
     let Ok(range) = find(text, at) else { return add(text, at, by) };
-    let place = if at.segments().is_empty() { "the value".to_owned() } else { format!("`{at}`") };
+    let place = if at.is_root() { "the value".to_owned() } else { format!("`{at}`") };
     let old = integer(slice(text, range.clone()), &place)?;
     let sum = (old + added).to_string();
     if sum.len() > DIGITS_MAX {

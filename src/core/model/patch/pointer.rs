@@ -1,5 +1,6 @@
 //! JSON Pointer (RFC 6901).
 
+use std::borrow::Cow;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
@@ -12,9 +13,29 @@ const SHOWN_MAX: usize = 16;
 
 /// A path of member names and array indexes. The empty path refers to the whole value.
 ///
+/// It keeps the escaped text, because a list of short segments takes over twenty times the memory.
+///
 /// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pointer(Vec<String>);
+#[serde(from = "Segments", into = "Segments")]
+pub struct Pointer(Box<str>);
+
+/// A [`Pointer`] as it is sent and hashed.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "Pointer")]
+struct Segments(Vec<String>);
+
+impl From<Segments> for Pointer {
+    fn from(Segments(segments): Segments) -> Self {
+        Self(segments.iter().flat_map(|segment| ["/".to_owned(), escape(segment)]).collect())
+    }
+}
+
+impl From<Pointer> for Segments {
+    fn from(pointer: Pointer) -> Self {
+        Self(pointer.segments().into_iter().map(Cow::into_owned).collect())
+    }
+}
 
 impl Pointer {
     /// Parses a pointer.
@@ -22,54 +43,56 @@ impl Pointer {
     /// # Errors
     /// Fails if the leading `/` is missing, an escape is invalid, or no value can be that deep.
     pub fn parse(text: &str) -> Result<Self, Invalid> {
-        if text.is_empty() {
-            return Ok(Self(Vec::new()));
+        let has_valid_escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
+        if !(text.is_empty() || text.starts_with('/')) || !has_valid_escapes {
+            return Err(Invalid(
+                "a pointer must be empty or start with `/`; in a name, escape `~` as `~0` and `/` \
+                 as `~1`",
+            ));
         }
-        let rule = Invalid(
-            "a pointer must be empty or start with `/`; in a name, escape `~` as `~0` and `/` as \
-             `~1`",
-        );
-        let segments = text.strip_prefix('/').ok_or(rule)?.split('/');
-        if segments.clone().nth(DEPTH_MAX).is_some() {
+        if text.bytes().filter(|byte| *byte == b'/').count() > DEPTH_MAX {
             return Err(Invalid("a pointer can have at most 128 levels, like a JSON value"));
         }
-        segments.map(unescape).collect::<Option<_>>().map(Self).ok_or(rule)
+        Ok(Self(text.into()))
     }
 
     /// The unescaped segments.
-    pub fn segments(&self) -> &[String] {
-        &self.0
+    pub(super) fn segments(&self) -> Vec<Cow<'_, str>> {
+        self.0.split('/').skip(1).map(unescape).collect()
+    }
+
+    /// Whether this points to the whole value.
+    pub(super) fn is_root(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Whether this points to a descendant of `other`.
     pub(super) fn is_below(&self, other: &Self) -> bool {
-        self.0.len() > other.0.len() && self.0.starts_with(&other.0)
+        self.0.strip_prefix(&*other.0).is_some_and(|rest| rest.starts_with('/'))
     }
 }
 
-fn unescape(segment: &str) -> Option<String> {
-    let mut parts = segment.split('~');
-    let mut text = parts.next()?.to_owned();
-    for part in parts {
-        let (plain, rest) = match part.split_at_checked(1)? {
-            ("0", rest) => ('~', rest),
-            ("1", rest) => ('/', rest),
-            _ => return None,
-        };
-        text.push(plain);
-        text.push_str(rest);
+fn escape(segment: &str) -> String {
+    segment.replace('~', "~0").replace('/', "~1")
+}
+
+fn unescape(segment: &str) -> Cow<'_, str> {
+    if segment.contains('~') {
+        segment.replace("~1", "/").replace("~0", "~").into()
+    } else {
+        segment.into()
     }
-    Some(text)
 }
 
 /// Shortens the pointer for an error message.
 impl fmt::Display for Pointer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for segment in self.0.iter().take(SHOWN_MAX) {
+        let segments = self.segments();
+        for segment in segments.iter().take(SHOWN_MAX) {
             let start = shown(segment);
             let cut = if start.len() < segment.len() { "..." } else { "" };
-            write!(f, "/{}{cut}", start.replace('~', "~0").replace('/', "~1"))?;
+            write!(f, "/{}{cut}", escape(&start))?;
         }
-        f.write_str(if self.0.len() > SHOWN_MAX { "/..." } else { "" })
+        f.write_str(if segments.len() > SHOWN_MAX { "/..." } else { "" })
     }
 }

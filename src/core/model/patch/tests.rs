@@ -274,3 +274,38 @@ fn only_the_result_of_a_merge_has_to_fit() {
     assert_eq!(merge(&value("y")), Ok(value("y")));
     assert_eq!(merge(&value("y").replace('a', "b")), Err(PatchError::TooLarge));
 }
+
+#[test]
+fn an_operation_reads_the_value_once_for_each_of_its_pointers() {
+    let value = format!(r#"{{"a":[{}0]}}"#, "0,".repeat(10_000));
+    let work = |op: &str| {
+        let list = format!(r#"[{{"op":"{op}","from":"/a/9999","path":"/a/10000","value":0}}]"#);
+        json::SKIPPED.set(0);
+        operations(&list).apply(Some(value.as_bytes()), &mut plenty()).unwrap();
+        json::SKIPPED.get()
+    };
+    for (op, pointers) in [("add", 1), ("remove", 1), ("move", 2), ("copy", 2)] {
+        assert!(work(op) <= pointers * work("test") + 10, "{op}");
+    }
+}
+
+#[test]
+fn a_pointer_is_encoded_as_its_segments() {
+    let pointer = Pointer::parse("/a~1b//~01").unwrap();
+    let bytes = crate::proto::wire::encode(&pointer);
+    assert_eq!(bytes, crate::proto::wire::encode(&vec!["a/b", "", "~1"]));
+    assert_eq!(crate::proto::wire::decode::<Pointer>(&bytes).unwrap(), pointer);
+}
+
+#[test]
+fn a_deep_merge_reads_no_more_than_a_shallow_one() {
+    let work = |depth: usize| {
+        let value =
+            format!("{}[{}0]{}", "{\"a\":".repeat(depth), "0,".repeat(10_000), "}".repeat(depth));
+        json::SKIPPED.set(0);
+        let merged = Patch::Merge(text(&value)).apply(Some(value.as_bytes()), &mut plenty());
+        assert_eq!(merged, Ok(value));
+        json::SKIPPED.get()
+    };
+    assert!(work(120) < 2 * work(1) + 1000);
+}

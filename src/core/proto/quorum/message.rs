@@ -54,15 +54,8 @@ pub struct VoterRequest {
 pub enum RequestKind {
     /// Which ballot it has accepted.
     Read(Register),
-    /// To promise a ballot, and to say which it has accepted.
-    Prepare {
-        /// The register.
-        register: Register,
-        /// The ballot to promise.
-        ballot: Ballot,
-        /// The ballot that the sender has accepted. A voter with a higher one sends its state.
-        known: Option<Ballot>,
-    },
+    /// Keeps the number of a retired request.
+    Reserved1,
     /// To accept a proposal.
     Accept(Register, Box<Proposal>),
     /// Which registers may contain keys under a prefix.
@@ -77,17 +70,17 @@ pub enum RequestKind {
         #[serde(deserialize_with = "list")]
         known: Vec<(Register, Ballot)>,
     },
-    /// Like [`Self::Prepare`], but the voter does not send a [large](Proposal::is_large) state.
-    /// Needs protocol 11.
+    /// To promise a ballot, and to say which it has accepted.
     BoundedPrepare {
         /// The register.
         register: Register,
         /// The ballot to promise.
         ballot: Ballot,
-        /// The ballot that the sender has accepted.
+        /// The ballot that the sender has accepted. A voter with a higher one sends its state,
+        /// unless that is [large](Proposal::is_large).
         known: Option<Ballot>,
     },
-    /// How many writes it has accepted in each register. Needs protocol 11.
+    /// How many writes it has accepted in each register.
     Counts {
         /// The position in an earlier reply of the same process, or 0. The voter leaves out the
         /// registers that have not changed since.
@@ -168,7 +161,7 @@ impl VoterRequest {
             RequestKind::Registers(prefix) => prefix.as_str().len(),
             RequestKind::Fetch { known, .. } => 40 * known.len(),
             RequestKind::Read(_)
-            | RequestKind::Prepare { .. }
+            | RequestKind::Reserved1
             | RequestKind::BoundedPrepare { .. }
             | RequestKind::Counts { .. }
             | RequestKind::Status => 0,

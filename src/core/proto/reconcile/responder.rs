@@ -223,11 +223,15 @@ fn collect_records<R: Replica>(
 ) -> Fallible<Vec<RecordBatch>, R> {
     let mut answers = Vec::new();
     let mut bytes_left = limits.records_bytes_max;
-    for wanted in wanted {
-        let batch = if wanted.mode == WantedMode::AllBut && wanted.ids.is_empty() {
-            collect_all(replica, &wanted.range, &mut bytes_left, limits)?
+    for (at, next) in wanted.iter().enumerate() {
+        // One request reads the store at most once. The initiator will request the rest again.
+        if wanted.iter().take(at).any(|earlier| overlap(&earlier.range, &next.range)) {
+            break;
+        }
+        let batch = if next.mode == WantedMode::AllBut && next.ids.is_empty() {
+            collect_all(replica, &next.range, &mut bytes_left, limits)?
         } else {
-            collect_range(replica, wanted, &mut bytes_left, limits)?
+            collect_range(replica, next, &mut bytes_left, limits)?
         };
         let is_empty = batch.records.is_empty() && batch.headers.is_empty();
         if batch.resume.is_some() && is_empty && !answers.is_empty() {
@@ -241,6 +245,11 @@ fn collect_records<R: Replica>(
         }
     }
     Ok(answers)
+}
+
+fn overlap(a: &Range, b: &Range) -> bool {
+    let ends_after = |range: &Range, key: &Bytes| range.to.as_ref().is_none_or(|to| to > key);
+    ends_after(a, &b.from) && ends_after(b, &a.from)
 }
 
 /// Like [`collect_range`] for all records of a range, which mostly need no listing.

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Request, Response, WireError, WireRecord};
 use crate::model::{Header, Key};
+use crate::proto::context::Run;
 use crate::proto::list::list;
 
 /// A record, and the index of the list in its message that it was taken from.
@@ -31,11 +32,25 @@ pub enum Bulk {
     },
     /// The next bytes of a value.
     Chunk(Bytes),
-    /// Like [`Bulk::Fetch`], but the answer begins with a [`Bulk::Busy`]. Since protocol 13.
+    /// Like [`Bulk::Fetch`], but the answer begins with a [`Bulk::Busy`].
     TryFetch(#[serde(deserialize_with = "list")] Vec<WantedValue>),
     /// The keys whose values are left out of the answer, because they are on their way to another
     /// peer. The list may be empty.
     Busy(#[serde(deserialize_with = "list")] Vec<Key>),
+    /// Asks what has changed since the session began, or since the last such request. It has the
+    /// writes that its sender has seen since the session began. Needs
+    /// [`UNITS_PROTOCOL`](crate::proto::unit::UNITS_PROTOCOL).
+    WantChanges {
+        /// Those writes.
+        #[serde(deserialize_with = "list")]
+        seen: Vec<Run>,
+        /// Whether to send larger values too, because fetching them has brought newer ones.
+        with_values: bool,
+    },
+    /// A part of the answer, which is from one snapshot. Large values are left out.
+    Changed(#[serde(deserialize_with = "list")] Vec<(Key, Header, Option<Bytes>)>),
+    /// Ends the answer. `false` means that the sender cannot tell what has changed.
+    ChangesEnd(bool),
 }
 
 /// A value that the sender of a [`Bulk::Fetch`] needs.

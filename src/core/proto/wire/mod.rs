@@ -187,7 +187,7 @@ pub enum Request {
     /// Gets no response.
     Bulk(Bulk),
     /// Lets the responder fetch its smaller values before the initiator fetches larger ones. It is
-    /// answered by [`Response::Stored`]. Since protocol 13.
+    /// answered by [`Response::Stored`].
     Yield,
 }
 
@@ -264,7 +264,7 @@ pub enum Push {
     Summary(StoreSummary),
     /// Makes the transport send an acknowledgement.
     Heartbeat,
-    /// How many reports of lost writes the sender has, whenever that changes. Since protocol 10.
+    /// How many reports of lost writes the sender has, whenever that changes.
     LostWrites(u32),
 }
 
@@ -302,7 +302,7 @@ pub enum PushAnswer {
     NotStored,
 }
 
-/// A message on the stream of an offer, which pushes large values. Since protocol 13.
+/// A message on the stream of an offer, which pushes large values.
 ///
 /// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

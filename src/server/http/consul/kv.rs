@@ -63,9 +63,10 @@ pub(super) async fn get(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> C
         ConsulQuery::Key(key_of(&name)?)
     };
     let Indexed { index, found } = Consul::new(&ops).read(&client.caller, &query, options).await?;
+    let staleness = Consul::new(&ops).staleness(options);
     let is_names = matches!(query, ConsulQuery::Names(..));
     if found.value.is_empty() && !(is_names && name.is_empty()) {
-        return Ok(with_index(StatusCode::NOT_FOUND.into_response(), index));
+        return Ok(with_index(StatusCode::NOT_FOUND.into_response(), index, staleness));
     }
     let response = if client.has("raw") && matches!(query, ConsulQuery::Key(_)) {
         let text = found.render(|items, to| {
@@ -87,7 +88,7 @@ pub(super) async fn get(State(ops): State<Arc<Ops>>, client: ConsulRequest) -> C
         });
         respond::ok(JSON, text.await?)
     };
-    Ok(with_index(response, index))
+    Ok(with_index(response, index, staleness))
 }
 
 pub(super) async fn put(

@@ -10,6 +10,7 @@ mod session;
 mod txn;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::extract::State;
@@ -33,6 +34,8 @@ use kvs_core::model::shown;
 pub(super) const BASE: &str = "/v1";
 /// The version of Consul that the tests compare with. Clients choose their requests by it.
 const CONSUL_VERSION: &str = "1.7.3";
+/// The most milliseconds that fit into the duration of a Go client.
+const LAST_CONTACT_MAX: u64 = i64::MAX.unsigned_abs() / 1_000_000;
 const TEXT: &str = "text/plain; charset=utf-8";
 
 pub(super) fn is_consul_path(uri: &Uri) -> bool {
@@ -102,11 +105,14 @@ fn json_response(body: &impl Serialize) -> ConsulResult {
 }
 
 /// Adds the headers that every read has, even if it has found nothing.
-fn with_index(mut response: Response, index: u64) -> Response {
+fn with_index(mut response: Response, index: u64, staleness: Option<Duration>) -> Response {
+    let millis = |it: Duration| u64::try_from(it.as_millis()).unwrap_or(u64::MAX);
+    let last_contact = staleness.map_or(0, |it| millis(it).clamp(1, LAST_CONTACT_MAX));
+    let knows_leader = if staleness.is_none() { "true" } else { "false" };
     let mut add = |name, value| response.headers_mut().insert(HeaderName::from_static(name), value);
     add("x-consul-index", index.into());
-    add("x-consul-knownleader", HeaderValue::from_static("true"));
-    add("x-consul-lastcontact", HeaderValue::from_static("0"));
+    add("x-consul-knownleader", HeaderValue::from_static(knows_leader));
+    add("x-consul-lastcontact", last_contact.into());
     response
 }
 

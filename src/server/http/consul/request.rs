@@ -17,6 +17,7 @@ use crate::http::extract::{authenticate_with, bearer_token, unescape};
 use crate::ops::consul::ReadOptions;
 use crate::ops::{Caller, Error, Ops};
 use kvs_core::model::shown;
+use kvs_core::model::text::without_mark;
 
 pub(super) const DATACENTER: &str = "dc1";
 const WAIT_DEFAULT: Duration = Duration::from_secs(300);
@@ -184,7 +185,7 @@ pub(super) fn pick_fields<'a, const N: usize>(
     }
 
     let picker = Picker(names.map(|name| JsonField { name, raw: None }));
-    let mut parser = serde_json::Deserializer::from_slice(object);
+    let mut parser = serde_json::Deserializer::from_slice(without_mark(object));
     let found = parser.deserialize_any(picker).and_then(|found| parser.end().map(|()| found));
     found.map_err(|error| undecodable(&error))
 }

@@ -34,22 +34,25 @@ pub(super) async fn create(
         let text = format!("Request too large: a session is limited to {BODY_BYTES_MAX} bytes");
         return Err(ConsulError::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
-    let node = client.caller.site().map_or(&ops.member().name, |site| &site.name);
-    let session = parse(if body.is_empty() { b"{}" } else { &body }, node)?;
+    let node_for = |name: &str| Consul::new(&ops).sessions().node_for(&client.caller, name);
+    let session = parse(if body.is_empty() { b"{}" } else { &body }, node_for)?;
     let id = Consul::new(&ops).sessions().create(&client.caller, session).await?;
     json_response(&json!({ "ID": id }))
 }
 
-fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, ConsulError> {
+fn parse(
+    body: &[u8],
+    node_for: impl Fn(&str) -> Option<String>,
+) -> Result<ConsulSession, ConsulError> {
     let [name, node, ttl, behavior, lock_delay, checks, node_checks, service_checks] = pick_fields(
         body,
         ["Name", "Node", "TTL", "Behavior", "LockDelay", "Checks", "NodeChecks", "ServiceChecks"],
     )?;
-    if !["", own_node].contains(&node.or_default::<String>()?.as_str()) {
-        return Err(ConsulError::with_500(format!(
-            "Missing node registration; omit `Node`, or use this node's name, `{own_node}`"
-        )));
-    }
+    let Some(node) = node_for(&node.or_default::<String>()?) else {
+        return Err(ConsulError::with_500(
+            "Missing node registration; omit `Node`, or use the name that /v1/agent/self gives",
+        ));
+    };
     let deletes_keys = match behavior.or_default::<String>()?.as_str() {
         "" | "release" => false,
         "delete" => true,
@@ -73,7 +76,7 @@ fn parse(body: &[u8], own_node: &str) -> Result<ConsulSession, ConsulError> {
     let ttl_text: String = ttl.or_default()?;
     Ok(ConsulSession {
         name: name.or_default()?,
-        node: own_node.to_owned(),
+        node,
         ttl: parse_ttl(&ttl_text)?,
         ttl_text,
         lock_delay: parse_lock_delay(lock_delay)?,
@@ -161,12 +164,13 @@ async fn list_matching(
     id: Option<Uuid>,
     node: Option<&str>,
 ) -> ConsulResult {
+    let (consul, options) = (Consul::new(ops), client.read_options()?);
     let Indexed { index, found } =
-        Consul::new(ops).sessions().list(&client.caller, id, node, client.read_options()?).await?;
+        consul.sessions().list(&client.caller, id, node, options).await?;
     let text = found.render(|sessions, to| {
         respond::write_json(&sessions.iter().map(describe).collect::<Vec<_>>(), to)
     });
-    Ok(with_index(respond::ok(JSON, text.await?), index))
+    Ok(with_index(respond::ok(JSON, text.await?), index, consul.staleness(options)))
 }
 
 fn describe(info: &ConsulSessionInfo) -> Value {

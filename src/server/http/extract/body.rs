@@ -3,6 +3,7 @@
 //! An oversized body is rejected up front if it has a `Content-Length`, and otherwise as soon as it
 //! exceeds the limit. Memory is reserved as bytes arrive, never based on the declared length.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::body::{Body, HttpBody as _};
@@ -15,15 +16,21 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout_at;
 
 use super::headers::{check_encoding, content_type};
-use super::writes::{ParsedSwap, parse_swap, parse_txn};
+use super::writes::{ParsedSwap, parse_ack, parse_swap, parse_txn};
 use super::{json, patch};
 use crate::http::respond::{JSON_PATCH, MERGE_PATCH};
 use crate::http::server::BYTE_TIME;
 use crate::ops::{BodyPermit, Caller, Error, Ops, compute, json_body_bytes};
 use kvs_client::api::code::Code;
+use kvs_core::model::Key;
 use kvs_core::model::patch::Patch;
+use kvs_core::model::text;
 use kvs_runtime::config::LimitsConfig;
 use kvs_store::{Change, Lifetime, PatchChange, Txn};
+
+/// The limit for a body that has no values. A list of short strings takes fifteen times its size
+/// once it is parsed. This has room for the names of 10,000 sites.
+const SMALL_BYTES_MAX: usize = 1 << 20;
 
 /// A body that has not been read yet. Reading it takes a [`Caller`], whose limits then apply.
 ///
@@ -119,12 +126,27 @@ impl RequestBody {
         self.parse(caller, 3, |text, limits| Ok((parse_txn(text, limits)?, text.clone()))).await
     }
 
+    /// Reads the keys of an acknowledgement.
+    pub(in crate::http) async fn ack(
+        self,
+        caller: &Caller,
+    ) -> Result<(BTreeSet<Key>, BodyPermit), Error> {
+        self.parse(caller, 1, |body, _| parse_ack(body)).await
+    }
+
     /// Reads a small JSON object.
     pub(in crate::http) async fn json<T: DeserializeOwned + Send + 'static>(
         self,
         caller: &Caller,
     ) -> Result<T, Error> {
-        Ok(self.parse(caller, 0, |body, _| json::object(body)).await?.0)
+        let parse = |body: &Bytes, _: &LimitsConfig| {
+            if body.len() > SMALL_BYTES_MAX {
+                let detail = "the JSON body is larger than 1 MiB, the limit for this route";
+                return Err(Error::fixed(Code::BodyTooLarge, detail));
+            }
+            json::object(body)
+        };
+        Ok(self.parse(caller, 0, parse).await?.0)
     }
 
     /// Like [`Self::json`], but takes an empty body for `{}`.
@@ -150,6 +172,7 @@ impl RequestBody {
                 format!("the JSON body is larger than {max} bytes (limits.body_bytes_max)");
             return Err(Error::new(Code::BodyTooLarge, detail));
         };
+        let body = body.slice_ref(text::without_mark(&body));
         let body = if body.is_empty() && self.is_optional { "{}".into() } else { body };
         let parsed = self.ops.memory().parse(body.len(), move || {
             json::check(&body)?;

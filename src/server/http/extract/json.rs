@@ -19,11 +19,17 @@ pub(super) type Counted = Vec<IgnoredAny>;
 
 /// Fails with `bad_json` unless `text` is JSON without duplicate fields or excessive nesting.
 pub(super) fn check(text: &[u8]) -> Result<(), Error> {
-    json::check(text).map_err(|error| bad_json(&error))
+    json::check(text).map_err(|error| {
+        if text.contains(&0) || str::from_utf8(text).is_err() {
+            let detail = "the body is not valid JSON: it must be UTF-8, not UTF-16 or Latin-1";
+            return Error::fixed(Code::BadJson, detail);
+        }
+        bad_json(&error)
+    })
 }
 
-pub(super) fn bad_json(why: &impl std::fmt::Display) -> Error {
-    Error::new(Code::BadJson, format!("the body is not valid JSON: {why}"))
+pub(super) fn bad_json(error: &serde_json::Error) -> Error {
+    Error::new(Code::BadJson, format!("the body {}", json::verdict(error)))
 }
 
 /// Parses an object that has passed [`check`].

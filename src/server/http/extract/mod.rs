@@ -29,6 +29,8 @@ pub(super) use query::{
     AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, WaitParam, find_wait,
 };
 pub(super) use range::byte_range;
-pub(super) use rights::{ReadKey, ReadPrefix, ReportPrefix, SwapKey, WriteKey, WritePrefix};
+pub(super) use rights::{
+    AppendPrefix, ReadKey, ReadPrefix, ReportPrefix, SwapKey, WriteKey, WritePrefix,
+};
 #[cfg(test)]
 pub(super) use writes::parse_txn;

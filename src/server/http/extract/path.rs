@@ -2,6 +2,8 @@
 
 use std::borrow::Cow;
 
+use percent_encoding::percent_decode_str;
+
 use kvs_core::model::{Key, KeyError, Prefix};
 
 /// Returns the key that follows the first segment of the path.
@@ -20,26 +22,15 @@ fn rest(path: &str) -> &str {
 
 /// Decodes percent escapes. If `plus` is set, `+` becomes a space, as in query strings.
 pub(in crate::http) fn unescape(raw: &str, plus: bool) -> Result<Cow<'_, str>, KeyError> {
-    if !raw.bytes().any(|b| b == b'%' || (plus && b == b'+')) {
-        return Ok(Cow::Borrowed(raw));
+    // The library would leave an invalid escape as it is.
+    let is_hex = |digits: &[u8]| digits.iter().all(u8::is_ascii_hexdigit);
+    if !raw.split('%').skip(1).all(|rest| rest.as_bytes().get(..2).is_some_and(is_hex)) {
+        return Err(KeyError::BadEscape);
     }
-    let mut decoded = Vec::with_capacity(raw.len());
-    let mut bytes = raw.bytes();
-    while let Some(byte) = bytes.next() {
-        decoded.push(match byte {
-            b'%' => {
-                let mut digit = || bytes.next().and_then(hex).ok_or(KeyError::BadEscape);
-                digit()? << 4 | digit()?
-            }
-            b'+' if plus => b' ',
-            byte => byte,
-        });
+    if plus && raw.contains('+') {
+        return Ok(unescape(&raw.replace('+', " "), false)?.into_owned().into());
     }
-    String::from_utf8(decoded).map(Cow::Owned).map_err(|_| KeyError::NotUtf8)
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    char::from(digit).to_digit(16).and_then(|d| u8::try_from(d).ok())
+    percent_decode_str(raw).decode_utf8().map_err(|_| KeyError::NotUtf8)
 }
 
 #[cfg(test)]

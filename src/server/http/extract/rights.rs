@@ -84,6 +84,21 @@ impl FromRequestParts<Arc<Ops>> for WritePrefix {
     }
 }
 
+/// The folder of a log.
+pub(in crate::http) struct AppendPrefix(pub(in crate::http) Caller, pub(in crate::http) Key);
+
+impl FromRequestParts<Arc<Ops>> for AppendPrefix {
+    type Rejection = Error;
+
+    async fn from_request_parts(parts: &mut Parts, ops: &Arc<Ops>) -> Result<Self, Error> {
+        let caller = authenticate(ops, parts).await?;
+        let folder = Key::parse(path::prefix(parts.uri.path())?.as_str())?;
+        caller.check_append(&folder)?;
+        ops.admit(&caller, Intent::Write(&folder, &[]))?;
+        Ok(Self(caller, folder))
+    }
+}
+
 /// For reading or dismissing reports. On a site, they also cover keys that have left its scope.
 pub(in crate::http) struct ReportPrefix(pub(in crate::http) Caller, pub(in crate::http) Prefix);
 

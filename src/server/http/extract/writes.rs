@@ -1,5 +1,7 @@
-//! Converts the bodies of swaps and transactions to the store's types. JSON values share the
+//! Converts the bodies of swaps, transactions and acknowledgements to the store's types. JSON values share the
 //! body's memory.
+
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use serde::Deserialize;
@@ -13,11 +15,12 @@ use super::query::Ttl;
 use crate::ops::{Error, check_list_length};
 use kvs_client::api::Base64;
 use kvs_client::api::code::Code;
+use kvs_client::api::log::{AckBody, ENTRIES_MAX};
 use kvs_client::api::request::{
-    ExpectedBody, OperationBody, PatchBody, PutBody, SwapBody, TxnBody,
+    AppendBody, ExpectedBody, OperationBody, PatchBody, PutBody, SwapBody, TxnBody,
 };
 use kvs_core::model::patch::Patch;
-use kvs_core::model::{Condition, ContentType, Expected, Key};
+use kvs_core::model::{Condition, ContentType, Expected, Key, Prefix};
 use kvs_runtime::config::LimitsConfig;
 use kvs_store::{Change, Lifetime, Operation, PatchChange, Txn};
 
@@ -82,18 +85,24 @@ fn parse_operations(
 ) -> Result<Vec<Operation>, Error> {
     let mut operations = Vec::new();
     for (index, entry) in entries.into_iter().enumerate() {
-        let (verb, operation) = match (entry.put, entry.patch, entry.delete, entry.get) {
-            (Some(fields), None, None, None) => ("put", parse_put(fields, body)),
-            (None, Some(fields), None, None) => ("patch", parse_patch(&fields, body, limits)),
-            (None, None, Some(fields), None) => {
-                ("delete", write_operation(&fields.key, Change::Delete))
-            }
-            (None, None, None, Some(fields)) => ("get", get_operation(&fields.key)),
-            _ => {
-                let error = Error::bad("specify exactly one of `put`, `patch`, `delete` and `get`");
-                return Err(error.at(format!("{list}[{index}]")));
-            }
-        };
+        let (verb, operation) =
+            match (entry.put, entry.patch, entry.delete, entry.get, entry.append) {
+                (Some(fields), None, None, None, None) => ("put", parse_put(fields, body)),
+                (None, Some(fields), None, None, None) => {
+                    ("patch", parse_patch(&fields, body, limits))
+                }
+                (None, None, Some(fields), None, None) => {
+                    ("delete", write_operation(&fields.key, Change::Delete))
+                }
+                (None, None, None, Some(fields), None) => ("get", get_operation(&fields.key)),
+                (None, None, None, None, Some(fields)) => ("append", parse_append(fields, body)),
+                _ => {
+                    let error = Error::bad(
+                        "specify exactly one of `put`, `patch`, `delete`, `get` and `append`",
+                    );
+                    return Err(error.at(format!("{list}[{index}]")));
+                }
+            };
         operations.push(operation.map_err(|error| error.at(format!("{list}[{index}].{verb}")))?);
     }
     Ok(operations)
@@ -105,6 +114,25 @@ fn parse_put(fields: PutBody<'_>, body: &Bytes) -> Result<Operation, Error> {
         &key,
         ValueFields { data, text, data_base64, content_type, ttl }.into_put(body)?,
     )
+}
+
+fn parse_append(fields: AppendBody<'_>, body: &Bytes) -> Result<Operation, Error> {
+    let AppendBody { prefix, data, text, data_base64, content_type } = fields;
+    let change = ValueFields { data, text, data_base64, content_type, ttl: None }.into_put(body)?;
+    Ok(Operation::Append(Key::parse(Prefix::parse(&prefix)?.as_str())?, change))
+}
+
+pub(super) fn parse_ack(body: &Bytes) -> Result<BTreeSet<Key>, Error> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct List {
+        keys: Counted,
+    }
+    if json::object::<List>(body)?.keys.len() > ENTRIES_MAX {
+        let detail = format!("`keys` has more than {ENTRIES_MAX} entries; split it");
+        return Err(Error::new(Code::TooManyOperations, detail));
+    }
+    Ok(json::object::<AckBody>(body)?.keys.into_iter().collect())
 }
 
 fn parse_patch(

@@ -1,8 +1,12 @@
 //! The types that describe the API.
 
+use std::sync::Arc;
+
+use axum::routing::MethodRouter;
 use schemars::JsonSchema;
 
 use crate::http::respond::JSON;
+use crate::ops::Ops;
 use kvs_client::api::code::Code;
 use kvs_client::api::schema::{SchemaOf, schema_of};
 
@@ -11,6 +15,7 @@ pub(in crate::http) struct Route {
     pub(in crate::http) template: &'static str,
     /// The endpoint for each HTTP method. The `GET` endpoint also serves `HEAD`.
     pub(in crate::http) endpoints: &'static [(&'static str, &'static ApiEndpoint)],
+    pub(in crate::http) handlers: fn() -> MethodRouter<Arc<Ops>>,
 }
 
 impl Route {

@@ -1,5 +1,6 @@
-//! The description of every route, with an example that a test sends to a real node.
+//! Every route, with its handler, its description and an example that a test sends to a real node.
 
+use axum::routing::{MethodFilter, MethodRouter};
 use schemars::json_schema;
 
 use super::endpoint::{ApiEndpoint, Field, Payload, Right, Route, Success, endpoint, field};
@@ -7,8 +8,12 @@ use crate::http::extract::{PatchTtl, TouchTtl, Ttl};
 use crate::http::respond::{
     EVENT_STREAM, JSON, JSON_PATCH, MERGE_PATCH, NDJSON, OPEN_METRICS, PROMETHEUS,
 };
-use crate::http::routes::{copies, history, kv, range, rollout, superseded, txn, watch};
+use crate::http::routes::{
+    admin, cas, cluster, copies, history, kv, log, quorum, range, rollout, sites, superseded,
+    tunnel, txn, watch,
+};
 use kvs_client::api::code::Code;
+use kvs_client::api::log::{AckBody, Completeness, LogPage};
 use kvs_client::api::request::{
     BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
 };
@@ -21,41 +26,66 @@ use kvs_client::api::{
     Written,
 };
 
-pub(in crate::http) static ROUTES: &[Route] = &[
-    route("/kv/{key}", &[("GET", &READ), ("PUT", &PUT), ("PATCH", &PATCH), ("DELETE", &DELETE)]),
-    route("/touch/{key}", &[("POST", &TOUCH)]),
-    route("/cas/{key}", &[("GET", &READ_VERSION), ("POST", &SWAP)]),
-    route("/txn", &[("POST", &TXN)]),
-    route("/copies", &[("GET", &COPIES)]),
-    route("/ls/{prefix}", &[("GET", &LIST)]),
-    route("/scan/{prefix}", &[("GET", &SCAN), ("DELETE", &DELETE_RANGE)]),
-    route("/history/{key}", &[("GET", &HISTORY)]),
-    route("/superseded/{prefix}", &[("GET", &SUPERSEDED), ("DELETE", &DISMISS)]),
-    route("/watch/{prefix}", &[("GET", &WATCH)]),
-    route("/rollout/{prefix}", &[("GET", &ROLLOUT), ("POST", &FOLLOWER_HEARTBEAT)]),
-    route("/rollouts", &[("GET", &ROLLOUTS)]),
-    route("/cluster", &[("GET", &CLUSTER)]),
-    route("/cluster/sync", &[("POST", &SYNC)]),
-    route("/cluster/mode", &[("GET", &MODE), ("PUT", &SET_MODE)]),
-    route("/cluster/leave", &[("POST", &LEAVE)]),
-    route("/quorum", &[("GET", &QUORUM), ("PUT", &SET_VOTERS)]),
-    route("/sites", &[("GET", &SITES)]),
-    route("/sites/{name}", &[("GET", &SITE), ("PUT", &PUT_SITE), ("DELETE", &REMOVE_SITE)]),
-    route("/admissions", &[("GET", &ADMISSIONS), ("POST", &ADMIT)]),
-    route("/admin/backup", &[("GET", &BACKUPS), ("POST", &BACK_UP)]),
-    route("/access/revocations", &[("GET", &REVOCATIONS), ("POST", &REVOKE)]),
-    route("/tunnel", &[("GET", &TUNNEL)]),
-    route("/health/live", &[("GET", &LIVE)]),
-    route("/health/ready", &[("GET", &READY)]),
-    route("/health/readable", &[("GET", &READABLE)]),
-    route("/health/strong", &[("GET", &STRONG_READY)]),
-    route("/metrics", &[("GET", &METRICS)]),
-    route("/openapi.json", &[("GET", &OPENAPI)]),
-];
-
-const fn route(template: &'static str, endpoints: &'static [(&str, &ApiEndpoint)]) -> Route {
-    Route { template, endpoints }
+/// Takes a path, and then a method, its description and its handler for each endpoint.
+macro_rules! route {
+    ($template:literal, $($method:ident $endpoint:ident $handler:path),+) => {
+        Route {
+            template: $template,
+            endpoints: &[$((stringify!($method), &$endpoint)),+],
+            handlers: || MethodRouter::new()$(.on(MethodFilter::$method, $handler))+,
+        }
+    };
 }
+
+pub(in crate::http) static ROUTES: &[Route] = &[
+    route!("/kv/{key}",
+        GET READ kv::get,
+        PUT PUT kv::put,
+        PATCH PATCH kv::patch,
+        DELETE DELETE kv::delete
+    ),
+    route!("/touch/{key}", POST TOUCH kv::touch),
+    route!("/cas/{key}", GET READ_VERSION kv::get_envelope, POST SWAP cas::swap),
+    route!("/txn", POST TXN txn::txn),
+    route!("/copies", GET COPIES copies::wait),
+    route!("/log/{prefix}", GET READ_LOG log::read, POST APPEND log::append),
+    route!("/ack", POST ACK log::acknowledge),
+    route!("/complete/{prefix}", GET COMPLETE log::complete),
+    route!("/ls/{prefix}", GET LIST range::list),
+    route!("/scan/{prefix}", GET SCAN range::scan, DELETE DELETE_RANGE range::delete),
+    route!("/history/{key}", GET HISTORY history::history),
+    route!("/superseded/{prefix}",
+        GET SUPERSEDED superseded::list,
+        DELETE DISMISS superseded::dismiss
+    ),
+    route!("/watch/{prefix}", GET WATCH watch::watch),
+    route!("/rollout/{prefix}",
+        GET ROLLOUT rollout::get,
+        POST FOLLOWER_HEARTBEAT rollout::heartbeat
+    ),
+    route!("/rollouts", GET ROLLOUTS rollout::list),
+    route!("/cluster", GET CLUSTER cluster::cluster),
+    route!("/cluster/sync", POST SYNC admin::sync),
+    route!("/cluster/mode", GET MODE admin::mode, PUT SET_MODE admin::set_mode),
+    route!("/cluster/leave", POST LEAVE admin::leave),
+    route!("/quorum", GET QUORUM quorum::status, PUT SET_VOTERS quorum::set),
+    route!("/sites", GET SITES sites::list),
+    route!("/sites/{name}",
+        GET SITE sites::get,
+        PUT PUT_SITE sites::put,
+        DELETE REMOVE_SITE sites::remove
+    ),
+    route!("/admissions", GET ADMISSIONS sites::admissions, POST ADMIT sites::admit),
+    route!("/admin/backup", GET BACKUPS admin::backups, POST BACK_UP admin::back_up),
+    route!("/access/revocations", GET REVOCATIONS admin::revocations, POST REVOKE admin::revoke),
+    route!("/tunnel", GET TUNNEL tunnel::open),
+    route!("/health/live", GET LIVE cluster::live),
+    route!("/health/ready", GET READY cluster::ready),
+    route!("/health/readable", GET READABLE cluster::readable),
+    route!("/health/strong", GET STRONG_READY cluster::strong),
+    route!("/metrics", GET METRICS cluster::metrics),
+    route!("/openapi.json", GET OPENAPI super::serve),
+];
 
 const IF_MATCH: Field =
     field("If-Match", "Requires the value to have one of these ETags. `*` matches any value.");
@@ -303,10 +333,11 @@ static SWAP: ApiEndpoint = ApiEndpoint {
 };
 
 static TXN: ApiEndpoint = ApiEndpoint {
-    summary: "Checks conditions, then writes and reads several keys. The transaction is atomic on \
-              this node only, so send all clients of these keys to one node. On the keys of one \
-              group, `strong/@NAME/`, it is atomic for the whole cluster. A `put` here is the only \
-              way to write `PREFIX/.kvs-manifest/head`, which tells followers what to run.",
+    summary: "Checks conditions, then writes and reads several keys. This node decides alone, so \
+              send all writers of these keys to one node. Other nodes show the writes together. On \
+              the keys of one group, `strong/@NAME/`, a majority decides for the whole cluster. A \
+              `put` here is the only way to write `PREFIX/.kvs-manifest/head`, which tells \
+              followers what to run.",
     query: Some(schema_of::<txn::TxnQuery>),
     headers: &[&IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
     body: Some(Payload::json::<TxnBody<'_>>(
@@ -371,6 +402,79 @@ static COPIES: ApiEndpoint = ApiEndpoint {
     ..endpoint("copies", Right::Token)
 };
 
+static APPEND: ApiEndpoint = ApiEndpoint {
+    summary: "Appends an entry to a log. The node chooses a key under the prefix, which is the \
+              entry's id.",
+    query: Some(schema_of::<log::AppendQuery>),
+    headers: &[&VALUE_TYPE, &IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
+    body: Some(Payload { media_types: &["*/*"], schema: None, required: false, example: "hello" }),
+    replies: &[CREATED],
+    errors: &[
+        KEY_ERRORS,
+        WRITE_ERRORS,
+        &[Code::OutcomeUnknown, Code::StrongPrefix, Code::ValueTooLarge, Code::BadDuration],
+    ],
+    example_path: Some("/log/sales/shop-7"),
+    example_headers: &[("content-type", "text/plain")],
+    example: r#"{"key":"sales/shop-7/till@1a3185c5025a41c3-0000000001-9d41a1941cf1",
+        "uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b","timestamp":1700000000000002,
+        "origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","scope":"local"}"#,
+    ..endpoint("append", Right::Write)
+};
+
+static READ_LOG: ApiEndpoint = ApiEndpoint {
+    summary: "Reads the entries under a prefix that have not been acknowledged, each writer's in \
+              order. Only a member answers.",
+    query: Some(schema_of::<log::ReadQuery>),
+    headers: &[&AFTER_SEEN],
+    replies: &[Success::json::<LogPage<'_>>("Up to `limit` entries (default 1,000).")],
+    errors: &[
+        KEY_ERRORS,
+        READ_ERRORS,
+        &[Code::BadCursor, Code::BadDuration, Code::FeatureDisabled],
+    ],
+    example_path: Some("/log/sales"),
+    example: r#"{"entries":[],"next":""}"#,
+    ..endpoint("read_log", Right::Read)
+};
+
+static ACK: ApiEndpoint = ApiEndpoint {
+    summary: "Acknowledges entries of logs, which deletes them everywhere. It needs `write` on each. \
+              It is safe to repeat, on any member.",
+    headers: &[&AFTER_SEEN],
+    body: Some(Payload::json::<AckBody>(
+        r#"{"keys":["sales/shop-7/till@1a3185c5025a41c3-0000000001-9d41a1941cf1"]}"#,
+    )),
+    replies: &[
+        Success::json::<Erased>("The number of entries that this member still had.").with(&[&SEEN])
+    ],
+    errors: &[&[
+        Code::BadJson,
+        Code::BodyTooLarge,
+        Code::TooManyOperations,
+        Code::OutOfScope,
+        Code::Syncing,
+        Code::ReadOnly,
+        Code::StorageFull,
+        Code::OutcomeUnknown,
+        Code::FeatureDisabled,
+    ]],
+    example: r#"{"deleted":0}"#,
+    ..endpoint("ack", Right::Body)
+};
+
+static COMPLETE: ApiEndpoint = ApiEndpoint {
+    summary: "Tells whether this member has all that the sites wrote under a prefix before some \
+              time, and names the sites that may have more.",
+    query: Some(schema_of::<log::CompleteQuery>),
+    headers: &[&AFTER_SEEN],
+    replies: &[Success::json::<Completeness>("No site is behind, or the wait is over.")],
+    errors: &[KEY_ERRORS, READ_ERRORS, &[Code::BadDuration, Code::FeatureDisabled]],
+    example_path: Some("/complete/sales?until=2023-11-14T00:00:00Z"),
+    example: r#"{"complete":true,"until":"2023-11-14T00:00:00.000000Z","sites":0,"behind":[]}"#,
+    ..endpoint("complete", Right::Read)
+};
+
 static LIST: ApiEndpoint = ApiEndpoint {
     summary: "Lists the keys and directories directly under a prefix.",
     query: Some(schema_of::<range::ListQuery>),
@@ -393,7 +497,7 @@ const SCAN_HEADERS: &[&Field] =
     &[&field("Vary", "Includes `accept`."), &RANGE_TAG, &POSITION, &SCOPE];
 
 static SCAN: ApiEndpoint = ApiEndpoint {
-    summary: "Lists all keys under a prefix, in order.",
+    summary: "Lists all keys under a prefix, in order. Each page shows whole transactions.",
     query: Some(schema_of::<range::ScanQuery>),
     headers: &[&ACCEPT_LINES, &IF_SAME, &IF_CHANGED, &AFTER_SEEN],
     replies: &[
@@ -696,7 +800,8 @@ macro_rules! site_example {
         "read":["config"],"write":["shops/7"],"hubs":["a.example.com:7947"],"default_hubs":false,
         "quota_bytes":268435456,"used_bytes":0,"dead_bytes":0,"history_bytes":0,
         "state":"never","hub":null,"last_contact_at":null,
-        "up_to_date":false,"software":null,"lost_writes":0,"health":"unknown","problems":[],
+        "up_to_date":false,"unsent":null,"complete_until":null,
+        "software":null,"lost_writes":0,"health":"unknown","problems":[],
         "failed_statuses":[],"error":null"#,
             $more,
             "}"

@@ -181,6 +181,7 @@ fn tag(base: &str) -> &'static str {
     match base.split('/').nth(1).unwrap_or_default() {
         "kv" | "touch" | "cas" | "txn" | "history" => "keys",
         "ls" | "scan" | "watch" | "superseded" => "prefixes",
+        "log" | "ack" | "complete" => "logs",
         "cluster" | "quorum" | "sites" => "cluster",
         "admin" | "access" => "admin",
         _ => "node",

@@ -18,6 +18,7 @@ pub(super) use problem::{PROBLEM_JSON, ProblemResponse};
 use crate::ops::{Consistency, Error, Seen};
 use kvs_client::api::Written;
 use kvs_core::model::{Content, Dot, Header, Timestamp};
+use kvs_runtime::blocking;
 use kvs_store::feed::FeedPosition;
 
 pub(super) const JSON: &str = "application/json";
@@ -74,6 +75,17 @@ pub(super) fn written(status: StatusCode, body: &Written<'_>, dot: Dot) -> Resul
 
 pub(super) fn write_json(value: &impl Serialize, to: &mut Vec<u8>) -> Result<(), Error> {
     serde_json::to_writer(to, value).map_err(Error::internal)
+}
+
+/// Responds with JSON that can take megabytes, which would hold up a worker's other requests.
+pub(super) async fn large_json<T: Serialize>(
+    build: impl FnOnce() -> T + Send + 'static,
+) -> Result<Response, Error> {
+    let text = blocking::run(|| {
+        let mut text = Vec::new();
+        write_json(&build(), &mut text).map(|()| text)
+    });
+    Ok(ok(JSON, text.await?))
 }
 
 pub(super) fn with_position(mut response: Response, position: FeedPosition) -> Response {

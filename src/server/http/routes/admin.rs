@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::response::Json;
+use axum::response::{Json, Response};
 
 use crate::http::extract::{NoParams, Params, RequestBody};
+use crate::http::respond;
 use crate::ops::{Admin, Caller, Error, NodeStatus, Ops};
 use kvs_client::api::request::{BackupOptions, LeaveBody, ModeBody, RevokeBody};
 use kvs_client::api::{BackupBody, Backups, Left, Mode, Revocation, RevocationsBody, Sessions};
@@ -63,8 +64,8 @@ pub(in crate::http) async fn back_up(
 pub(in crate::http) async fn revocations(
     admin: Admin,
     _: Params<NoParams>,
-) -> Json<RevocationsBody> {
-    Json(RevocationsBody { revocations: admin.revocations() })
+) -> Result<Response, Error> {
+    respond::large_json(move || RevocationsBody { revocations: admin.revocations() }).await
 }
 
 pub(in crate::http) async fn revoke(

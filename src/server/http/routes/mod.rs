@@ -7,6 +7,7 @@ pub(super) mod cluster;
 pub(super) mod copies;
 pub(super) mod history;
 pub(super) mod kv;
+pub(super) mod log;
 pub(super) mod quorum;
 pub(super) mod range;
 pub(super) mod rollout;

@@ -3,16 +3,18 @@
 use std::borrow::Cow;
 
 use axum::http::{StatusCode, Uri};
-use axum::response::Json;
+use axum::response::{Json, Response};
 
 use crate::http::extract::{NoParams, Params, RequestBody, WriteHeaders, unescape};
+use crate::http::respond;
 use crate::ops::{Admin, Error};
 use kvs_client::api::Erased;
 use kvs_client::api::sites::{Admissions, AdmitBody, SiteStatus, Sites};
 use kvs_core::model::{Condition, Tags};
 
-pub(in crate::http) async fn list(admin: Admin, _: Params<NoParams>) -> Result<Json<Sites>, Error> {
-    Ok(Json(Sites { sites: admin.sites().await? }))
+pub(in crate::http) async fn list(admin: Admin, _: Params<NoParams>) -> Result<Response, Error> {
+    let sites = admin.sites().await?;
+    respond::large_json(|| Sites { sites }).await
 }
 
 pub(in crate::http) async fn get(

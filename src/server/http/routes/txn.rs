@@ -15,7 +15,7 @@ use crate::http::respond::{self, JSON};
 use crate::ops::{Caller, Error, Intent, Ops, WriteOptions};
 use kvs_client::api::{TxnOutcome, TxnResult};
 use kvs_core::model::{Key, Version};
-use kvs_store::{Operation, OperationResult};
+use kvs_store::OperationResult;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
@@ -41,8 +41,7 @@ pub(in crate::http) async fn txn(
         && txn.keys().all(Key::is_strong)
     {
         caller.check_txn(&txn)?;
-        let is_write =
-            txn.success.iter().chain(&txn.failure).any(|it| matches!(it, Operation::Write(..)));
+        let is_write = !txn.is_read_only();
         return Box::pin(relay.send(&ops, &caller, &text, is_write)).await;
     }
     drop(text);
@@ -71,6 +70,9 @@ pub(in crate::http) async fn txn(
 fn result(key: Key, result: &OperationResult, form: ContentForm) -> TxnResult<'_> {
     match result {
         &OperationResult::Put(uuid, timestamp) => TxnResult::Put { key, uuid, timestamp },
+        OperationResult::Appended(_, receipt) => {
+            TxnResult::Append { key, uuid: receipt.uuid, timestamp: receipt.timestamp }
+        }
         &OperationResult::Deleted(deleted) => TxnResult::Delete { key, deleted },
         OperationResult::Got(entry) => {
             TxnResult::Get(entry.as_deref().map(|e| Box::new(envelope::of_read(&key, e, form))))

@@ -29,8 +29,8 @@ use kvs_store::memory::Memory;
 
 const NOW: u64 = 1_800_000_000;
 
-struct Fixture {
-    ops: Arc<Ops>,
+pub(super) struct Fixture {
+    pub(super) ops: Arc<Ops>,
     store: kvs_store::Store,
     key: SigningKey,
     /// The private and the public key, as PEM.
@@ -44,7 +44,7 @@ impl Fixture {
         Self::on(Arc::new(Memory::default()), change)
     }
 
-    fn on(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Self {
+    pub(super) fn on(engine: Arc<dyn Engine>, change: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (private, public) = SigningKey::generate().unwrap();
         std::fs::write(dir.path().join("a.pem"), &public).unwrap();
@@ -54,12 +54,12 @@ impl Fixture {
         let clock = Fixed::still(NOW * 1_000_000, 1);
         let node = rig::handles(engine, Clock::from_source(clock.clone()), change);
         let node = Handles { keys: Some(keys.subscribe()), ..node };
-        let store = node.store.whole().clone();
+        let store = node.store.clone();
         let ops = Ops::new(node);
         Self { ops, store, key, pems: [private, public], clock, keys }
     }
 
-    fn token(&self, scope: &str) -> String {
+    pub(super) fn token(&self, scope: &str) -> String {
         self.signed(|claims| claims.scope = scope.to_owned())
     }
 
@@ -103,7 +103,7 @@ impl Fixture {
         }
     }
 
-    async fn send(&self, token: &str, method: &str, path: &str, body: Body) -> Response {
+    pub(super) async fn send(&self, token: &str, method: &str, path: &str, body: Body) -> Response {
         let mut request = rig::request(method, path, body);
         request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
         rig::send(&self.ops, request).await
@@ -519,7 +519,7 @@ async fn denied_requests_are_logged_with_a_reason() {
     node.status(Some(&token), "GET", "/kv/a//b", &[]).await;
     let stopped = CancellationToken::new();
     stopped.cancel();
-    node.ops.handles().store.whole().maintenance().run_audit_log(stopped).await;
+    node.ops.handles().store.maintenance().run_audit_log(stopped).await;
     let text =
         std::fs::read_to_string(dir.path().join("audit/refusals-000000000001.ndjson")).unwrap();
     let logged = text.lines().map(|line| {

@@ -2,75 +2,17 @@
 
 use std::sync::Arc;
 
-use axum::body::Body;
-use axum::http::HeaderValue;
-use axum::http::header::ACCEPT;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::rig;
-use crate::http::respond::NDJSON;
 use crate::ops::Ops;
 use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Prefix, Record, Timestamp, Version,
 };
 use kvs_store::memory::Memory;
-use kvs_store::testing::{Racing, write_header};
+use kvs_store::testing::write_header;
 use kvs_store::{Change, Lifetime, Write};
-
-/// Stores five values that are too large to be inlined.
-async fn five(engine: &Arc<Racing>) -> Arc<Ops> {
-    let ops = rig::ops(engine.clone(), |config| config.limits.body_bytes_max = 10_000);
-    for n in 0..5 {
-        let put = rig::request("PUT", &format!("/kv/p/{n}"), vec![n; 5000]);
-        assert_eq!(rig::send(&ops, put).await.status(), 201);
-    }
-    ops
-}
-
-fn keys(listing: &serde_json::Value) -> Vec<String> {
-    let items = listing["items"].as_array().unwrap().iter();
-    items.map(|item| item["key"].as_str().unwrap().to_owned()).collect()
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_page_whose_values_die_while_it_is_read_is_not_the_end() {
-    let engine = Arc::new(Racing::default());
-    let ops = five(&engine).await;
-    engine.remove_after_scan(&["p/1"]);
-    let mut first = rig::request("GET", "/scan/p?values=true", Body::empty());
-    // Without a condition, the page would be read once more, after the value has died.
-    let other_tag = format!("\"{}\"", Uuid::nil());
-    first.headers_mut().insert("if-none-match", other_tag.parse().unwrap());
-    let first = rig::json(rig::send(&ops, first).await).await;
-    assert_eq!(keys(&first), ["p/0"]);
-    let next = first["next"].as_str().expect("there is more");
-    engine.remove_after_scan(&["p/2", "p/3"]);
-    let path = format!("/scan/p?values=true&after={next}");
-    let rest = rig::json(rig::send(&ops, rig::request("GET", &path, Body::empty())).await).await;
-    assert_eq!(keys(&rest), ["p/4"], "an empty page is skipped");
-    assert!(rest.get("next").is_none());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_stream_continues_after_an_empty_batch() {
-    let engine = Arc::new(Racing::default());
-    let ops = rig::ops(engine.clone(), |_| ());
-    for n in 0..4 {
-        let put = rig::request("PUT", &format!("/kv/p/{n}"), vec![n; 512 << 10]);
-        assert_eq!(rig::send(&ops, put).await.status(), 201);
-    }
-    engine.remove_after_scan(&["p/0", "p/1"]);
-    let mut request = rig::request("GET", "/scan/p?values=true", Body::empty());
-    request.headers_mut().insert(ACCEPT, HeaderValue::from_static(NDJSON));
-    let text = rig::body(rig::send(&ops, request).await).await;
-    let keys: Vec<_> = text
-        .split(|b| *b == b'\n')
-        .filter(|line| !line.is_empty())
-        .map(|line| serde_json::from_slice::<serde_json::Value>(line).unwrap()["key"].clone())
-        .collect();
-    assert_eq!(keys, ["p/2", "p/3"]);
-}
 
 /// A newer write from another node, concurrent with `lost`.
 fn winner(lost: &Header, body: Option<&'static [u8]>) -> Record {
@@ -92,7 +34,7 @@ fn winner(lost: &Header, body: Option<&'static [u8]>) -> Record {
 pub(super) async fn lose(ops: &Ops, key: &str, value: &str, body: Option<&'static [u8]>) {
     let put = Change::put(ContentType::json(), value.to_owned().into(), Lifetime::Unbounded);
     let key = Key::parse(key).unwrap();
-    let store = ops.handles().store.whole();
+    let store = &ops.handles().store;
     let write = Write { key: key.clone(), change: put, conditions: Vec::new(), uuid: None };
     let lost = write_header(store, write).await;
     store.sessions().apply(vec![(key, winner(&lost, body))]).await.unwrap();
@@ -183,8 +125,7 @@ async fn a_page_never_shows_half_of_a_transaction_across_many_tombstones() {
     };
     let scanner = async {
         loop {
-            let page =
-                ops.handles().store.whole().scan(&Prefix::all(), None, 10, None).await.unwrap();
+            let page = ops.handles().store.scan(&Prefix::all(), None, 10, None).await.unwrap();
             assert_eq!(page.items.len(), 1, "{page:?}");
         }
     };

@@ -98,7 +98,8 @@ const ROUTES: &[Mistake] = &[
         "",
         "no_such_route",
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
-         `/txn`, `/copies`, `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
+         `/txn`, `/copies`, `/log/{prefix}`, `/ack`, `/complete/{prefix}`, \
+         `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
          `/watch/{prefix}`, `/rollout/{prefix}`, `/rollouts`, `/cluster`, `/cluster/sync`, \
          `/cluster/mode`, `/cluster/leave`, \
          `/quorum`, `/sites`, `/sites/{name}`, `/admissions`, `/admin/backup`, \
@@ -174,8 +175,8 @@ const PARAMETERS: &[Mistake] = &[
         "x",
         "bad_duration",
         "`10 sec` is not a duration; write a whole number and ms, s, m, h or d (no unit: seconds), \
-         from 1ms to 36500d, as in `250ms` or `10s`, or `keep` to keep the current expiry; a value \
-         without `ttl` does not expire",
+         from 1ms to 36500d, as in `250ms`, `10s` or `1h30m`, or `keep` to keep the current \
+         expiry; a value without `ttl` does not expire",
     ),
     (
         "PUT",
@@ -383,7 +384,8 @@ const BODIES: &[Mistake] = &[
         "",
         r#"{"success":[{"op":"put","key":"a"}]}"#,
         "unknown_field",
-        "in `success[0]`: unknown field `op`; expected one of `put`, `patch`, `delete`, `get`",
+        "in `success[0]`: unknown field `op`; expected one of `put`, `patch`, `delete`, `get`, \
+         `append`",
     ),
     (
         "POST",

@@ -13,3 +13,4 @@ mod schemas;
 mod sites;
 mod timeouts;
 mod txn;
+mod whole;

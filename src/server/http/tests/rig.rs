@@ -98,7 +98,8 @@ pub(crate) fn handles(
 pub(crate) fn hub() -> Arc<Ops> {
     let node = handles(Arc::new(Memory::default()), Clock::system(), |_| {});
     let (hub, runner) = Hub::new(HubParts {
-        store: node.store.whole().clone(),
+        links: kvs_cluster::HubLinks::default(),
+        store: node.store.clone(),
         me: node.me.clone(),
         clock: node.clock.clone(),
         metrics: node.metrics.clone(),

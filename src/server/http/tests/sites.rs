@@ -1,6 +1,8 @@
 //! Tests for `/sites`, for the lost-write reports that a hostile site may store, and for hiding
 //! internal keys.
 
+#![expect(clippy::disallowed_methods, reason = "the tests plant the sites' statuses")]
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -66,7 +68,7 @@ async fn a_mistake_is_explained_and_changes_no_site() {
 #[tokio::test]
 async fn a_site_cannot_hide_reports_or_pass_off_forged_ones() {
     let ops = rig::hub();
-    let store = ops.handles().store.whole();
+    let store = &ops.handles().store;
     let place = add_van(&ops).await.lost_prefix();
     listing::lose(&ops, "config/a", "1", None).await;
     let real = send(&ops, "GET", "/superseded", "").await;
@@ -120,7 +122,7 @@ async fn a_site_cannot_hide_reports_or_pass_off_forged_ones() {
 #[tokio::test]
 async fn ranges_skip_the_internal_keys_and_none_of_their_neighbours() {
     let ops = rig::ops(Arc::new(Memory::default()), |_| {});
-    let store = ops.handles().store.whole();
+    let store = &ops.handles().store;
     let neighbours = [".kv", ".kvs-a", ".kvs0", "a/.kvs"];
     for key in neighbours {
         send(&ops, "PUT", &format!("/kv/{key}"), "1").await;

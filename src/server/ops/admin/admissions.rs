@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use super::Admin;
-use super::sites::explain;
 use crate::ops::shared::commit::AdmitSites;
+use crate::ops::shared::site_errors::explain;
 use crate::ops::{Error, WriteOptions};
 use kvs_client::api::sites::{Admissions, WaitingSite};
 use kvs_cluster::site::SiteError;

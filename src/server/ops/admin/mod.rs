@@ -104,11 +104,11 @@ impl Admin {
 
     /// Takes this node out of its cluster or, with `force`, a member that is not running.
     pub(crate) async fn leave(&self, name: &str, force: bool) -> Result<Left, Error> {
-        self.ops.check_not_site("; run `kvs sync` here, then `kvs site remove` on a member")?;
-        if !self.ops.config().clustering_enabled {
+        if !self.ops.config().clustering_enabled && !self.ops.is_site() {
             return Err(Error::feature_disabled("clustering_enabled = true"));
         }
         if name != self.ops.node.me.name {
+            self.ops.check_not_site(", and can only take itself out; name it, or ask a member")?;
             return self.retire(name, force).await;
         }
         self.ops.check_serving()?;
@@ -119,7 +119,7 @@ impl Admin {
         let leave =
             async move { send_and_await(&requests, |reply| LeaveRequest { force, reply }).await };
         self.run_exclusive(&self.ops.admin_queues.leaving, leave).await?.map_err(leave_error)?;
-        Ok(Left { superseded: self.ops.store().count_lost_writes().await })
+        Ok(Left { superseded: self.ops.store().reports().count().await })
     }
 
     async fn retire(&self, name: &str, force: bool) -> Result<Left, Error> {
@@ -192,7 +192,7 @@ impl Admin {
     pub(crate) async fn revoke(&self, jti: String) -> Result<Revocation, Error> {
         self.ops.check_not_site("; revoke the token on a member, which tells all sites")?;
         let id = TokenId::try_from(jti).map_err(Error::bad)?;
-        if let Some(skew) = self.ops.store().clock_error() {
+        if let Some(skew) = self.ops.store().clocks().error() {
             // With a slow clock, the entry could be evicted before the token expires.
             return Err(Error::new(Code::Syncing, skew));
         }

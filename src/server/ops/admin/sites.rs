@@ -3,10 +3,11 @@
 use super::Admin;
 use crate::ops::rollout::with_warnings;
 use crate::ops::shared::commit::SetSite;
+use crate::ops::shared::site_errors::explain;
 use crate::ops::{Error, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_client::api::sites::{SiteBody, SiteStatus};
-use kvs_cluster::site::{Health, Hub, SiteChange, SiteError, SiteState, SiteView};
+use kvs_cluster::site::{Health, Hub, SiteChange, SiteView};
 use kvs_core::model::site::SiteKey;
 use kvs_core::model::{Member, Timestamp};
 use kvs_core::proto::site::{Join, SiteFault};
@@ -17,13 +18,16 @@ const NAMED_MAX: usize = 20;
 impl Admin {
     pub(crate) async fn sites(&self) -> Result<Vec<SiteStatus>, Error> {
         let hub = self.serving_hub()?;
+        hub.ask_hubs().await;
         let views = hub.sites().await.map_err(|error| explain(error, ""))?;
-        let views = self.ops.store().blocking(|store| {
-            views.into_iter().map(|view| with_warnings(store, view)).collect::<Result<Vec<_>, _>>()
+        let hub = hub.clone();
+        let described = self.ops.store().blocking(move |store| {
+            let views = views.into_iter().map(|view| with_warnings(store, view));
+            let mut views = views.collect::<Result<Vec<_>, _>>()?;
+            views.sort_by_cached_key(SiteView::health);
+            Ok(views.into_iter().map(|view| describe(&hub, view)).collect())
         });
-        let mut views = views.await?;
-        views.sort_by_cached_key(SiteView::health);
-        Ok(views.into_iter().map(|view| describe(hub, view)).collect())
+        described.await
     }
 
     pub(crate) async fn site_named(&self, name: &str) -> Result<SiteStatus, Error> {
@@ -70,6 +74,7 @@ impl Admin {
     }
 
     async fn site_view(&self, hub: &Hub, name: &str) -> Result<SiteView, Error> {
+        hub.ask_hubs().await;
         let view = hub.site(name).await.map_err(|error| explain(error, name))?;
         Ok(self.ops.store().blocking(|store| with_warnings(store, view)).await?)
     }
@@ -121,35 +126,12 @@ fn check_name(name: &str) -> Result<(), Error> {
     Member::check_name(name).map_err(|why| Error::bad(why.to_string()))
 }
 
-pub(in crate::ops) fn explain(error: SiteError, name: &str) -> Error {
-    match error {
-        SiteError::NotFound => Error::new(
-            Code::SiteNotFound,
-            format!("no such site: {name}; `kvs site list` shows the sites"),
-        ),
-        SiteError::Exists => {
-            let detail = format!(
-                "site {name} already exists; change it with `kvs site set`, or replace its join \
-                 string with `kvs site rekey`"
-            );
-            Error::new(Code::SiteExists, detail)
-        }
-        SiteError::Invalid(why) => Error::bad(why),
-        SiteError::Write(error) => error.into(),
-    }
-}
-
 fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
     let health = view.health();
     let problems: Vec<_> = view.problems().into_iter().map(|(_, text)| text).collect();
     let failed = view.faults.iter().flatten().filter_map(SiteFault::report);
     let failed_statuses = failed.map(ToString::to_string).collect();
     let record = view.record;
-    let state = match view.state {
-        SiteState::Connected => "connected",
-        SiteState::Away => "away",
-        SiteState::Never => "never",
-    };
     SiteStatus {
         name: record.name.clone(),
         id: record.id.uuid(),
@@ -162,10 +144,12 @@ fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
         used_bytes: view.usage.live,
         dead_bytes: view.usage.dead,
         history_bytes: view.usage.history,
-        state: state.to_owned(),
+        state: view.state.name().to_owned(),
         hub: view.hub,
         last_contact_at: view.last_contact_at.map(Timestamp::rfc3339),
         up_to_date: view.is_up_to_date,
+        unsent: view.unsent,
+        complete_until: view.last_contact_at.and(view.complete_until).map(Timestamp::rfc3339),
         software: view.software,
         lost_writes: view.lost_writes,
         health: health.name().to_owned(),

@@ -23,6 +23,7 @@ const IS_IN_MINORITY: &str = "this node sees no majority of the members, so a wo
 
 impl Admin {
     /// Changes the voters and returns once all of them vote.
+    #[expect(clippy::disallowed_methods, reason = "an admin may have every strong key rewritten")]
     pub(crate) async fn set_voters(
         &self,
         QuorumBody { voters: names, init, recover, force }: QuorumBody,
@@ -36,14 +37,14 @@ impl Admin {
         let admin = self.clone();
         let change = run_to_completion(&self.ops.detached, async move {
             let ops = &admin.ops;
-            let quorum = ops.node.quorum.voters(&admin);
+            let quorum = &ops.node.quorum;
             let change = async {
                 let sync = || admin.sync_for_recovery();
                 if recover {
                     // This waits until the dead peers are known to be down.
                     sync().await.map_err(QuorumError::NoQuorum)?;
                 }
-                let founds = recover || init && !ops.store().is_quorum_founded();
+                let founds = recover || init && !ops.store().votes().view().config.is_founded();
                 if founds && !force && admin.is_in_minority() {
                     return Err(QuorumError::Unsafe(IS_IN_MINORITY));
                 }

@@ -21,8 +21,11 @@ mod swap;
 mod timers;
 mod verbs;
 
+use super::shared::access::RESERVED;
+pub use super::shared::access::is_reserved;
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::time::Duration;
 
 pub(crate) use blocking::{Indexed, ReadOptions};
 pub(crate) use item::{Item, key_of, prefix_of};
@@ -34,10 +37,6 @@ pub(crate) use sessions::{ConsulSession, ConsulSessionInfo};
 pub(crate) use verbs::{Verb, VerbFailure};
 
 use super::{Caller, Ops};
-use kvs_core::model::Key;
-
-/// Only the node writes the keys under this prefix, and Consul's API does not show them.
-pub(super) const RESERVED: &str = "strong/.consul/";
 
 /// How many keys one request writes at a time, so that they share syncs and round trips.
 const KEYS_AT_ONCE: usize = 64;
@@ -45,11 +44,6 @@ const KEYS_AT_ONCE: usize = 64;
 /// A site's requests must not fill the quorum's queue.
 fn key_concurrency(caller: &Caller) -> usize {
     if caller.site().is_some() { 1 } else { KEYS_AT_ONCE }
-}
-
-/// Returns whether Consul's API keeps its own state under this key.
-pub fn is_reserved(key: &Key) -> bool {
-    key.as_str().starts_with(RESERVED)
 }
 
 /// Consul's operations on one node. They keep no state outside the store.
@@ -66,6 +60,20 @@ impl<'a> Consul<'a> {
 
     pub(crate) fn sessions(self) -> ConsulSessions<'a> {
         ConsulSessions::new(self.ops)
+    }
+
+    /// For a stale read, how long this node has been cut off from the majority, or from its hub if it
+    /// is a site. Returns `None` if it is in contact, and [`Duration::MAX`] if it cannot tell how long.
+    pub(crate) fn staleness(self, options: ReadOptions) -> Option<Duration> {
+        if !options.is_stale {
+            return None;
+        }
+        let Some(site) = &self.ops.node.site else {
+            return self.ops.node.quorum.time_without_route();
+        };
+        let uplink = site.status();
+        let since = |at| self.ops.clock().now().distance(at);
+        (!uplink.is_connected).then(|| uplink.last_contact_at.map_or(Duration::MAX, since))
     }
 
     fn locks(self) -> Locks<'a> {

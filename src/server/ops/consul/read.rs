@@ -10,7 +10,7 @@ use super::{Consul, is_reserved};
 use crate::ops::shared::access::{Caller, Right};
 use crate::ops::shared::error::Error;
 use crate::ops::shared::memory::Reserved;
-use crate::ops::shared::range::{KeyNamer, NamedRange, RangeReader};
+use crate::ops::shared::range::{KeyNamer, NamedRange, RangeReader, enclosing_scope};
 use crate::ops::{Consistency, Read, ReadConditions, ReadOutcome, ResponseContent};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, TextPrefix, Timestamp};
@@ -52,6 +52,8 @@ impl Consul<'_> {
             ConsulQuery::Key(key) => (Scope::Key(key.clone()), key.is_strong()),
             ConsulQuery::Tree(prefix) | ConsulQuery::Names(prefix, _) => {
                 caller.check_list_in_scope(prefix)?;
+                // A held list needs only one subscription, and sleeps through most changes that it
+                // may not read.
                 (enclosing_scope(&caller.readable_parts(prefix)), prefix.is_strong())
             }
         };
@@ -205,29 +207,12 @@ fn naming(prefix: TextPrefix, separator: String) -> KeyNamer {
     })
 }
 
-/// Returns the longest text prefix that covers all `parts`, so that a held list needs only one
-/// subscription and sleeps through most changes that it may not read.
-fn enclosing_scope(parts: &[Scope]) -> Scope {
-    let mut texts = parts.iter().map(|part| match part {
-        Scope::Key(key) => key.as_str(),
-        Scope::Below(prefix) => prefix.as_str(),
-        Scope::Starting(prefix) => prefix.as_str(),
-    });
-    // No key starts with a slash.
-    let mut common = texts.next().unwrap_or("/").to_owned();
-    for text in texts {
-        while !text.starts_with(&common) {
-            common.pop();
-        }
-    }
-    Scope::Starting(common.as_str().into())
-}
-
 /// Cuts `name` after the first `separator` behind `prefix`. Returns `None` if it does not start with
 /// that: the prefix `a/.` covers the key of the folder mark `a/`, but not its name.
 fn cut_at_separator(name: &str, prefix: &TextPrefix, separator: &str) -> Option<String> {
     let rest = name.strip_prefix(prefix.as_str())?;
-    if separator.is_empty() {
+    // Preparing a search takes as long as the separator, which can be far longer than any key.
+    if separator.is_empty() || separator.len() > rest.len() {
         return Some(name.to_owned());
     }
     let first = rest.split_inclusive(separator).next();

@@ -33,7 +33,7 @@ const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConsulSession {
     pub(crate) name: String,
-    /// The name of the node that created it.
+    /// The node that the client has named, or else the one that created it.
     pub(crate) node: String,
     /// `None` if it lasts until it is destroyed.
     pub(crate) ttl: Option<Duration>,
@@ -182,6 +182,17 @@ impl<'a> ConsulSessions<'a> {
         caller.check_some_strong_swap()?;
         caller.check_cas_enabled(true)?;
         self.ops.check_serving_by(Some(Consistency::Quorum))
+    }
+
+    /// Returns the node that a session is listed under, unless the caller may not use that `name`.
+    /// Behind a balancer, a client learns one member's name and then reaches another.
+    pub(crate) fn node_for(self, caller: &Caller, name: &str) -> Option<String> {
+        let own = caller.site().map_or(&self.ops.member().name, |site| &site.name);
+        if name.is_empty() || name == own {
+            return Some(own.clone());
+        }
+        let is_member = self.ops.node.members.borrow().iter().any(|(it, _)| it.name == name);
+        (is_member && caller.site().is_none()).then(|| name.to_owned())
     }
 
     pub(crate) async fn create(

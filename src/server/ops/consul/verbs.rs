@@ -178,6 +178,9 @@ impl<'a> Plan<'a> {
             failures.extend(self.decide(verb).await?.map(|failure| (index, failure)));
         }
         if !failures.is_empty() {
+            // The keys were read one by one, so the failures may describe half of a transaction.
+            self.written.clear();
+            let Done(_) = self.commit().await? else { return Ok(Again) };
             return Ok(Done(Err(failures)));
         }
         // The results come first, because a lack of memory must not fail a write that is stored.

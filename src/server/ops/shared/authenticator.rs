@@ -44,7 +44,7 @@ impl<'a> Authenticator<'a> {
         if self.ops.is_site() {
             // In this order, a site that has finished syncing is certain to have its scope.
             let syncing = self.ops.check_serving().err();
-            let scope = self.ops.store().served_scope();
+            let scope = self.ops.store().site().served_scope();
             let number = SiteNumber::within(self.ops.node.me.id);
             caller.bounds = Some(Arc::new(Bounds::Own { number, scope, syncing }));
         }

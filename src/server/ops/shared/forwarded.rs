@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use super::access::{Caller, ClientConnection};
+use super::access::{Caller, ClientConnection, ForwardedRequest};
 use super::budget::{Permit, Shares};
 use super::error::{Error, Extra};
 use super::memory;
@@ -49,12 +49,6 @@ pub(in crate::ops) struct SiteLimits {
     listing: Shares<NodeId>,
     /// When each will have saved up a whole burst of uuids again. Its requests queue at the lock.
     rested_at: Mutex<BTreeMap<NodeId, Arc<tokio::sync::Mutex<Option<Instant>>>>>,
-}
-
-/// A site's request in progress.
-pub(in crate::ops) struct ForwardedRequest {
-    pub(in crate::ops) site: Arc<SiteRecord>,
-    _memory: Permit,
 }
 
 impl SiteLimits {
@@ -162,7 +156,7 @@ impl Ops {
         sizes: &[(&Key, u64)],
     ) -> Result<(), Error> {
         let Some(site) = caller.site() else { return Ok(()) };
-        let over = self.store().over_quota(site, sizes).await?;
+        let over = self.store().hub().over_quota(site, sizes).await?;
         over.map_or(Ok(()), |why| {
             Err(Error::new(Code::StorageFull, why.to_string()).with(Extra::Lasting))
         })

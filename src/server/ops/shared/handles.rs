@@ -7,7 +7,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 use uuid::Uuid;
 
 use super::access::PublicKeys;
-use super::commit::{QuorumReader, StoreReader};
 use kvs_cluster::peer::SiteListener;
 use kvs_cluster::quorum::Quorum;
 use kvs_cluster::replication::LeaveError;
@@ -22,9 +21,9 @@ use kvs_store::Store;
 /// The store, and the channels to gossip and replication.
 pub struct Handles {
     /// The local store.
-    pub store: StoreReader,
+    pub store: Store,
     /// The strong keys.
-    pub quorum: QuorumReader,
+    pub quorum: Quorum,
     /// The node's configuration.
     pub config: Arc<Config>,
     /// The registry behind `/metrics`.
@@ -101,8 +100,8 @@ impl Handles {
         me: Member,
     ) -> Self {
         Self {
-            store: store.into(),
-            quorum: quorum.into(),
+            store,
+            quorum,
             config,
             metrics,
             clock,

@@ -20,6 +20,7 @@ pub(super) mod handles;
 pub(super) mod memory;
 pub(super) mod range;
 pub(super) mod seen;
+pub(super) mod site_errors;
 pub(super) mod strong;
 pub(super) mod uplink;
 pub(super) mod waiting;

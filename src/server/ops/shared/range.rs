@@ -30,11 +30,12 @@ const ENTRY_BYTES: usize = 256;
 /// Returns the name to list a key under, or `None` to leave it out.
 pub(in crate::ops) type KeyNamer = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
 
-/// Reads whole ranges. On this node, each is one snapshot, except for large values.
+/// Reads whole ranges. On this node, each is one snapshot.
 pub(in crate::ops) struct RangeReader<'a> {
     pub(in crate::ops) ops: &'a Ops,
     pub(in crate::ops) caller: &'a Caller,
-    /// They must not overlap, and the caller must have the right to read them.
+    /// They must not overlap, those of a group must be adjacent, and the caller must have the right
+    /// to read them.
     pub(in crate::ops) parts: Vec<Scope>,
     pub(in crate::ops) consistency: Consistency,
     pub(in crate::ops) with_values: bool,
@@ -99,10 +100,20 @@ impl RangeReader<'_> {
         match self.parts.as_slice() {
             _ if self.consistency == Consistency::Local => true,
             [] | [Scope::Key(_)] => true,
-            [Scope::Below(prefix)] => TextPrefix::from(prefix).group().is_some(),
-            [Scope::Starting(prefix)] => prefix.group().is_some(),
-            _ => false,
+            [first, rest @ ..] => {
+                group_of(first).is_some() && rest.iter().all(|it| share_a_group(first, it))
+            }
         }
+    }
+
+    /// Returns what to ask the quorum for, and the parts to keep of each answer. The parts of a group
+    /// are read together, or they could show half of a transaction.
+    fn quorum_reads(&self) -> Vec<(Scope, &[Scope])> {
+        let scope = |parts: &[Scope]| match parts {
+            [only] => only.clone(),
+            _ => enclosing_scope(parts),
+        };
+        self.parts.chunk_by(share_a_group).map(|parts| (scope(parts), parts)).collect()
     }
 
     /// Reads the keys that have a name, or fails with `body_too_large` beyond `limits.body_bytes_max`.
@@ -145,21 +156,7 @@ impl RangeReader<'_> {
                 place.insert((key, entry));
             }
         };
-        let mut found = self.fold(add, move |found| found.bytes > limit).await?;
-        // Large values are stored apart, and may be newer than the snapshot. The digest is then too
-        // old, which only costs the client another read.
-        for (name, (key, mut entry)) in std::mem::take(&mut found.entries) {
-            if found.bytes > limit {
-                break;
-            }
-            if with_values && entry.body.is_none() && self.consistency == Consistency::Local {
-                let Some(whole) = self.ops.store().get(&key).await? else { continue };
-                found.bytes +=
-                    whole.content_bytes().saturating_sub(memory::value_bytes(&entry.header));
-                entry = whole;
-            }
-            found.entries.insert(name, (key, entry));
-        }
+        let found = self.fold(add, move |found| limit.checked_sub(found.bytes)).await?;
         Ok(if found.bytes > limit { None } else { Some(found) })
     }
 
@@ -195,8 +192,10 @@ impl RangeReader<'_> {
             range.bytes += entry.content_bytes();
             range.entries.insert(key, entry);
         };
-        let range =
-            self.fold(add, move |it| it.bytes > limit || it.entries.len() > WHOLE_KEYS_MAX).await?;
+        let room = move |range: &WholeRange| {
+            limit.checked_sub(range.bytes).filter(|_| range.entries.len() <= WHOLE_KEYS_MAX)
+        };
+        let range = self.fold(add, room).await?;
         Ok((range.bytes <= limit).then_some(range))
     }
 
@@ -210,10 +209,10 @@ impl RangeReader<'_> {
         limit: usize,
     ) -> Result<(BTreeMap<Key, Entry>, usize), Error> {
         let mut first = FirstNames { most: limit + 1, ..FirstNames::default() };
-        for part in &self.parts {
-            let mut pages = strong_pages(self.ops, part, after).await?;
+        for (scope, parts) in self.quorum_reads() {
+            let mut pages = strong_pages(self.ops, &scope, after).await?;
             while let Some(ListPage { values, complete_to }) = pages.next().await.transpose()? {
-                for (key, mut entry) in values {
+                for (key, mut entry) in values.into_iter().filter(|(key, _)| cover(parts, key)) {
                     entry.body.take_if(|_| !self.with_values);
                     if let Some(name) = naming(&key).filter(|_| self.caller.may_read(&key)) {
                         first.add(name, key, entry);
@@ -228,11 +227,12 @@ impl RangeReader<'_> {
         Ok((first.entries.into_values().collect(), limit))
     }
 
-    /// Passes each entry to `add`, until the result `is_full`.
+    /// Passes each entry to `add`, until the result has no `room` left. An entry may lack a value
+    /// that exceeds that room, in bytes.
     async fn fold<T: Default + Send + 'static>(
         &self,
-        add: impl Fn(&mut T, Key, Entry) + Clone + Send + 'static,
-        is_full: impl Fn(&T) -> bool + Clone + Send + 'static,
+        add: impl Fn(&mut T, Key, Entry) + Send + 'static,
+        room: impl Fn(&T) -> Option<usize> + Copy + Send + 'static,
     ) -> Result<T, Error> {
         let with_values = self.with_values;
         let visit = move |found: &mut T, key: Key, mut entry: Entry| {
@@ -240,21 +240,20 @@ impl RangeReader<'_> {
                 entry.body = None;
             }
             add(found, key, entry);
-            if is_full(found) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            if room(found).is_none() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         };
         let mut found = T::default();
-        for part in &self.parts {
-            if self.consistency == Consistency::Local {
-                found =
-                    self.ops.store().fold(part.clone(), with_values, found, visit.clone()).await?;
-                continue;
-            }
-            let mut pages = self.await_quorum(strong_pages(self.ops, part, None)).await?;
+        if self.consistency == Consistency::Local {
+            let room = with_values.then_some(move |found: &T| room(found).unwrap_or(0));
+            return Ok(self.ops.store().fold_parts(&self.parts, room, found, visit).await?);
+        }
+        for (scope, parts) in self.quorum_reads() {
+            let mut pages = self.await_quorum(strong_pages(self.ops, &scope, None)).await?;
             while let Some(page) =
                 self.await_quorum(async { pages.next().await.transpose() }).await?
             {
                 for (key, entry) in page.values {
-                    if visit(&mut found, key, entry).is_break() {
+                    if cover(parts, &key) && visit(&mut found, key, entry).is_break() {
                         return Ok(found);
                     }
                 }
@@ -269,6 +268,43 @@ impl RangeReader<'_> {
     ) -> Result<T, Error> {
         if self.is_urgent { self.ops.with_short_timeout(read).await } else { Ok(read.await?) }
     }
+}
+
+fn group_of(part: &Scope) -> Option<String> {
+    match part {
+        Scope::Key(key) => key.group().map(String::from),
+        Scope::Below(prefix) => TextPrefix::from(prefix).group().map(String::from),
+        Scope::Starting(prefix) => prefix.group().map(String::from),
+    }
+}
+
+fn share_a_group(one: &Scope, other: &Scope) -> bool {
+    group_of(one).is_some_and(|group| Some(group) == group_of(other))
+}
+
+fn cover(parts: &[Scope], key: &Key) -> bool {
+    parts.iter().any(|part| match part {
+        Scope::Key(only) => only == key,
+        Scope::Below(prefix) => prefix.covers(key),
+        Scope::Starting(prefix) => prefix.covers(key),
+    })
+}
+
+/// Returns the longest text prefix that covers all `parts`.
+pub(in crate::ops) fn enclosing_scope(parts: &[Scope]) -> Scope {
+    let mut texts = parts.iter().map(|part| match part {
+        Scope::Key(key) => key.as_str(),
+        Scope::Below(prefix) => prefix.as_str(),
+        Scope::Starting(prefix) => prefix.as_str(),
+    });
+    // No key starts with a slash.
+    let mut common = texts.next().unwrap_or("/").to_owned();
+    for text in texts {
+        while !text.starts_with(&common) {
+            common.pop();
+        }
+    }
+    Scope::Starting(common.as_str().into())
 }
 
 /// Starts to read the values in `scope` from the majority, in no order.

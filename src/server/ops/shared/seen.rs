@@ -11,7 +11,6 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use tokio::sync::futures::Notified;
 
 use super::access::Caller;
-use super::commit::StoreReader;
 use super::error::Error;
 use super::waiting::check_wait;
 use crate::ops::Ops;
@@ -20,6 +19,7 @@ use kvs_core::model::Dot;
 use kvs_core::proto::context::Run;
 use kvs_core::proto::wire;
 use kvs_runtime::clock::Clock;
+use kvs_store::Store;
 
 /// The most tokens in one request.
 const TOKENS_MAX: usize = 16;
@@ -58,8 +58,8 @@ impl Seen {
     }
 
     /// Names every write that this process has made.
-    pub(in crate::ops) fn all_own_writes(store: &StoreReader) -> Self {
-        Self(store.writes_so_far().into_iter().collect())
+    pub(in crate::ops) fn all_own_writes(store: &Store) -> Self {
+        Self(store.sessions().writes_so_far().into_iter().collect())
     }
 
     /// Whether this token names the write.
@@ -105,7 +105,7 @@ impl Ops {
         if let Some(site) = &self.node.site {
             return site.has_seen(&seen.0);
         }
-        let context = self.store().context();
+        let context = self.store().sessions().context();
         seen.0.iter().all(|run| context.covers(*run))
     }
 

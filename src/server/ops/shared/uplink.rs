@@ -30,7 +30,7 @@ impl Ops {
 
     /// Whether this is a write of this site that no hub has yet.
     pub(crate) fn is_unsent(&self, dot: Dot) -> bool {
-        self.is_site() && self.store().is_unsent(dot)
+        self.is_site() && self.store().site().is_unsent(dot)
     }
 
     /// See [`Site::set_missed_quorum`](kvs_cluster::site::Site::set_missed_quorum).

@@ -178,7 +178,7 @@ impl Ops {
     /// a waiting request would take them for deleted.
     pub(in crate::ops) async fn await_scope_narrowed(&self, caller: &Caller) {
         match caller.own_scope() {
-            Some(scope) => Box::pin(self.store().narrowed(scope)).await,
+            Some(scope) => Box::pin(self.store().site().await_narrower_scope(scope)).await,
             None => pending().await,
         }
     }

@@ -3,6 +3,7 @@
 //! The backup does not know which tokens were revoked and which sites were removed after it. So the
 //! new cluster refuses all earlier tokens, and serves no site until an operator admits it.
 
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -16,7 +17,7 @@ use crate::format::{CommitMarker, checked_key};
 use crate::shared::Shared;
 use crate::state::restored;
 use crate::types::Settings;
-use kvs_core::model::site::{SITES, UNDONE, below};
+use kvs_core::model::site::{EDITIONS, SITES, UNDONE, below};
 use kvs_core::model::{Key, SiteNumber, SiteRecord, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
@@ -56,16 +57,17 @@ pub(super) fn close(engine: Arc<dyn Engine>, clock: &Clock) -> Result<(), OpenEr
     }
 }
 
-/// Includes the sites whose record has lost to a concurrent change, since they may come back.
-fn site_numbers(shared: &Shared) -> Result<Vec<SiteNumber>, StorageError> {
+/// Includes the sites whose record has lost to a concurrent change, since they may come back,
+/// and those that have only an edition, since a hub serves them.
+fn site_numbers(shared: &Shared) -> Result<BTreeSet<SiteNumber>, StorageError> {
     let mut keys = Vec::new();
-    for range in [SITES, UNDONE].map(below) {
+    for range in [SITES, EDITIONS, UNDONE].map(below) {
         visit_headers(shared.engine.as_ref(), &range.start, Some(&range.end), |key, _| {
             keys.push(checked_key(key));
             ControlFlow::Continue(())
         })?;
     }
-    let mut numbers = Vec::new();
+    let mut numbers = BTreeSet::new();
     for key in keys {
         let found = shared.record_with_value(&key?)?;
         let site = found.and_then(|(_, json)| serde_json::from_slice::<SiteRecord>(&json).ok());

@@ -11,7 +11,7 @@ use crate::format::commits::commit_meta;
 use crate::format::meta;
 use crate::rocks::Rocks;
 use crate::tests::{Opened, put, rocks};
-use kvs_core::model::Key;
+use kvs_core::model::{Key, SiteKey, SiteNumber, SiteRecord, SiteScope};
 use kvs_runtime::clock::Fixed;
 
 const HOUR: Duration = Duration::from_secs(3600);
@@ -87,6 +87,36 @@ async fn a_new_cluster_remembers_its_latest_restore() {
     }
 }
 
+/// A hub serves a site that has only an edition, and writes its record back later.
+#[tokio::test]
+async fn a_new_cluster_closes_a_site_wherever_its_record_is() {
+    let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
+    let opened = filled(&home, &source).await;
+    let mut sites = Vec::new();
+    for (byte, key) in (1..).zip([".kvs/sites/a", ".kvs/undone/a", ".kvs/editions/a/1.n1"]) {
+        let site = SiteRecord {
+            name: "a".to_owned(),
+            id: SiteNumber::new_id([byte; 16]),
+            key: SiteKey([byte; 32]),
+            scope: SiteScope::default(),
+            hubs: Vec::new(),
+            quota_bytes: 1,
+            loss_accepted_at: None,
+        };
+        let entry = (Key::parse(key).unwrap(), Some(serde_json::to_vec(&site).unwrap().into()));
+        opened.store.hub().put_internal(vec![entry]).await.unwrap();
+        sites.push((key, site.number()));
+    }
+    let [dir, data] = ["backup", "restored"].map(|it| home.path().join(it));
+    back_up(&opened.store, dir.clone(), false).await.unwrap();
+    let clock = Clock::from_source(source.clone());
+    restore(&dir, &data, Some(Uuid::from_u128(1)), &clock, &mut |_| ()).unwrap();
+    let restored = Opened::new(rocks(&data.join(DATABASE_DIR)), &source);
+    for (key, site) in sites {
+        assert!(restored.store.head_now(&closed_key(site)).unwrap().is_some(), "{key} is open");
+    }
+}
+
 #[tokio::test]
 async fn a_damaged_truncated_or_missing_backup_is_rejected() {
     let (home, source) = (tempfile::tempdir().unwrap(), Fixed::new(1_000_000_000, 1));
@@ -122,7 +152,7 @@ async fn a_damaged_truncated_or_missing_backup_is_rejected() {
     };
     refused(&elsewhere, "not a valid manifest");
     let other = |dir: &Path| fs::rename(dir.join(DATABASE_DIR), dir.join("db")).unwrap();
-    refused(&other, "run `kvs export > data.ndjson`");
+    refused(&other, "another disk format");
     fs::create_dir(data.join(DATABASE_DIR).with_extension("new")).unwrap();
     refused(&|_| (), "already contains a node's data");
 }

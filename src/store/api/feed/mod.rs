@@ -4,6 +4,7 @@
 //! in-memory ring and falls back to the disk when it lags, so a slow reader never blocks the
 //! writer. See `format::feed` for how changes are stored.
 
+mod changes;
 mod reader;
 mod watchers;
 
@@ -12,6 +13,7 @@ use crate::engine::StorageError;
 pub use crate::format::{Cause, FeedEntry};
 pub use crate::state::WatchedChange;
 pub use crate::types::{FeedPosition, Scope};
+pub use changes::{Changes, Wanted};
 pub use reader::{FeedReader, Missed};
 pub use watchers::{Subscription, Watcher};
 

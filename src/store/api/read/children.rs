@@ -1,9 +1,7 @@
 //! Lists the keys and directories directly under a prefix.
 
-use std::ops::ControlFlow;
-
 use crate::api::Store;
-use crate::engine::StorageError;
+use crate::engine::{ScanStep, StorageError};
 use crate::types::Page;
 use kvs_core::model::{Dot, Header, Key, Prefix, Version};
 
@@ -71,36 +69,34 @@ impl Store {
     ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
         let from = after.map(ChildPlace::end).unwrap_or_default().max(prefix.first());
         let prefix = prefix.clone();
-        self.blocking(move |store| store.children_now(&prefix, from, limit)).await
+        self.blocking(move |store| store.children_now(&prefix, &from, limit)).await
     }
 
     fn children_now(
         &self,
         prefix: &Prefix,
-        from: Vec<u8>,
+        from: &[u8],
         limit: usize,
     ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
         let mut items = Vec::new();
         let mut more = false;
         let end = prefix.end();
-        let mut next = Some(from);
-        while let Some(from) = next.take() {
-            self.shared.visit_live(end.as_deref(), &from, self.shared.now(), |key, stored| {
-                more = items.len() >= limit;
-                if more {
-                    return ControlFlow::Break(());
-                }
-                let Some(dir) = prefix.directory(&key) else {
-                    items.push(ChildEntry::of_key(key, &stored.header));
-                    return ControlFlow::Continue(());
-                };
-                // Seek past the rest of the directory instead of reading it.
-                let child = ChildEntry::of_dir(dir);
-                next = Some(child.place.end());
-                items.push(child);
-                ControlFlow::Break(())
-            })?;
-        }
+        let now = self.shared.now();
+        self.shared.visit_live_with((from, end.as_deref()), now, None, |key, stored, _| {
+            more = items.len() >= limit;
+            if more {
+                return Ok(ScanStep::Stop);
+            }
+            let Some(dir) = prefix.directory(&key) else {
+                items.push(ChildEntry::of_key(key, &stored.header));
+                return Ok(ScanStep::Next);
+            };
+            // Seek past the rest of the directory instead of reading it.
+            let child = ChildEntry::of_dir(dir);
+            let step = ScanStep::Seek(child.place.end());
+            items.push(child);
+            Ok(step)
+        })?;
         let next = if more { items.last().map(|child| child.place.clone()) } else { None };
         Ok(Page { items, next })
     }

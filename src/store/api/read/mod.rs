@@ -46,7 +46,7 @@ impl Store {
     }
 
     /// The blocking version of [`Self::get`].
-    pub(super) fn get_now(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
+    fn get_now(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
         let live = self.shared.live_with_value(key)?;
         Ok(live.map(|(stored, body)| Entry { header: stored.header, body: Some(body) }))
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 use crate::api::Store;
-use crate::engine::StorageError;
+use crate::engine::{ScanStep, StorageError, ValueLookup};
 use crate::format::merkle::leaf_sums;
 use crate::format::{KeyBounds, RangeSums, Stored};
 use crate::shared::Caching;
@@ -22,8 +22,8 @@ use kvs_runtime::blocking;
 const SMALL_RANGE_RECORDS: usize = 256;
 
 impl Store {
-    /// Returns up to `limit` live entries under `prefix`. To get the next page, pass [`Page::next`]
-    /// as `after`.
+    /// Returns up to `limit` live entries under `prefix`, from one snapshot. To get the next page,
+    /// pass [`Page::next`] as `after`.
     ///
     /// Values are only included if `content_bytes_max` is set. The page then ends early when it
     /// reaches that size, although the first value is always allowed.
@@ -51,8 +51,7 @@ impl Store {
         .await
     }
 
-    /// Passes the live entries in `scope` to `visit`, in key order and from one snapshot. Even
-    /// `with_values`, they lack the large ones.
+    /// Passes the live entries in `scope` to `visit`, in key order and from one snapshot.
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
@@ -60,18 +59,47 @@ impl Store {
         &self,
         scope: Scope,
         with_values: bool,
+        state: T,
+        visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
+    ) -> Result<T, StorageError> {
+        let room = with_values.then_some(|_: &T| usize::MAX);
+        self.fold_parts(&[scope], room, state, visit).await
+    }
+
+    /// Like [`Self::fold`], for several `parts` that do not overlap. An entry only has its value if
+    /// that fits into the `room` that the state has left, in bytes.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn fold_parts<T: Send + 'static>(
+        &self,
+        parts: &[Scope],
+        room: Option<impl Fn(&T) -> usize + Send + 'static>,
         mut state: T,
         visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
     ) -> Result<T, StorageError> {
-        let (from, end) = scope.bounds();
+        let mut parts: Vec<_> = parts.iter().map(Scope::bounds).collect();
+        parts.sort();
         self.blocking(move |store| {
-            let shared = &store.shared;
-            shared.visit_live_with(
-                (&from, end.as_deref()),
-                shared.now(),
-                with_values.then_some(Caching::Fill),
-                |key, stored: Stored| visit(&mut state, key, stored.into_entry()),
-            )?;
+            let Some(((from, _), (_, end))) = parts.first().zip(parts.last()) else {
+                return Ok(state);
+            };
+            let (shared, mut rest) = (&store.shared, parts.iter().peekable());
+            let visit = |key: Key, stored: Stored, values: &ValueLookup<'_>| {
+                let at = key.as_bytes();
+                while rest.next_if(|(_, end)| end.as_deref().is_some_and(|it| it <= at)).is_some() {
+                }
+                if let Some((next, _)) = rest.peek().filter(|(from, _)| at < from.as_slice()) {
+                    return Ok(ScanStep::Seek(next.clone()));
+                }
+                let size = stored.header.content.size();
+                let fits = room.as_ref().is_some_and(|room| size <= room(&state) as u64);
+                let body = fits.then(|| shared.scanned_value(&key, &stored, values)).transpose()?;
+                let flow = visit(&mut state, key, Entry { header: stored.header, body });
+                Ok(if flow.is_break() { ScanStep::Stop } else { ScanStep::Next })
+            };
+            let caching = room.is_some().then_some(Caching::Fill);
+            shared.visit_live_with((from, end.as_deref()), shared.now(), caching, visit)?;
             Ok(state)
         })
         .await
@@ -187,44 +215,21 @@ impl Store {
         let from = successor.unwrap_or_default().max(prefix.first());
         let mut page = Page { items: Vec::new(), next: None };
         let mut size = 0;
-        let visit = |key, stored: Stored| {
+        let visit = |key, stored: Stored, values: &ValueLookup<'_>| {
             size += stored.header.content.size();
             let is_full = content_bytes_max.is_some_and(|max| size > max as u64);
             if page.items.len() >= limit || (is_full && !page.items.is_empty()) {
                 page.next = page.items.last().map(|(key, _)| Key::clone(key));
-                return ControlFlow::Break(());
+                return Ok(ScanStep::Stop);
             }
-            let mut entry = stored.into_entry();
-            entry.body.take_if(|_| content_bytes_max.is_none());
-            page.items.push((key, entry));
-            ControlFlow::Continue(())
+            let body = content_bytes_max.map(|_| self.shared.scanned_value(&key, &stored, values));
+            page.items.push((key, Entry { header: stored.header, body: body.transpose()? }));
+            Ok(ScanStep::Next)
         };
         // However much an export reads, only its first page gets into the cache.
         let caching = if after.is_none() { Caching::Fill } else { Caching::Bypass };
         let (now, values) = (self.shared.now(), content_bytes_max.map(|_| caching));
         self.shared.visit_live_with((&from, prefix.end().as_deref()), now, values, visit)?;
-        match content_bytes_max {
-            Some(max) if page.items.iter().any(|(_, entry)| entry.body.is_none()) => {
-                self.with_large_values(page, max)
-            }
-            _ => Ok(page),
-        }
-    }
-
-    /// Reads the values that a scan has left out. They may have grown or expired since, so the
-    /// limit on their size is applied again.
-    fn with_large_values(&self, scanned: Page, bytes_max: usize) -> Result<Page, StorageError> {
-        let mut page = Page { items: Vec::new(), next: scanned.next };
-        let (mut size, mut last) = (0, None);
-        for (key, entry) in scanned.items {
-            if size >= bytes_max && last.is_some() {
-                return Ok(Page { next: last, ..page });
-            }
-            let entry = if entry.body.is_some() { Some(entry) } else { self.get_now(&key)? };
-            size += entry.as_ref().map_or(0, Entry::content_bytes);
-            last = Some(key.clone());
-            page.items.extend(entry.map(|entry| (key, entry)));
-        }
         Ok(page)
     }
 }

@@ -3,12 +3,14 @@
 //! 1. [`SyncSessions::open`] checks the clocks and copies the context for the peer.
 //! 2. [`SyncSessions::exchange`] receives the peer's copy, and [`Exchange::apply`] merges the
 //!    differences.
-//! 3. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
+//! 3. [`Exchange::merge_deferred`] merges those that had to wait for the rest of their transactions.
+//! 4. [`Exchange::finish`] unites the contexts. This is only safe after a complete session, because
 //!    a write that is in the context but never arrived would look deleted.
 //!
 //! A record can also arrive in another way after its key has been compared, although the peer has
 //! deleted it. [`UnionLimits`] keep the dot of such a delete out of the context.
 
+mod deferred;
 mod replica;
 
 use std::collections::BTreeSet;
@@ -17,13 +19,15 @@ use std::sync::atomic::Ordering;
 
 use tokio::sync::futures::Notified;
 
+use self::deferred::Deferred;
 use super::Store;
 use super::write::prefetch::Prefetch;
+use crate::batch::WriteBatch;
 use crate::format::meta;
 use crate::shared::Shared;
 use crate::state::UnionLimits;
 use crate::types::{MergeResult, WriteError};
-use crate::write::merge::{MergeSource, merge};
+use crate::write::merge::{MergeSource, Txns, merge, merge_unit};
 use kvs_core::model::{Dot, Header, Key, NodeId, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
 use kvs_core::proto::membership::MEMBERS_MAX;
@@ -68,6 +72,8 @@ pub struct Exchange {
     their_high_water: Timestamp,
     /// How many live values the session has removed.
     discarded: u64,
+    /// `None` if every record is merged at once.
+    deferred: Option<Deferred>,
 }
 
 /// Replication's view of the store: sessions, pushes, and who has seen which writes.
@@ -144,6 +150,7 @@ impl SyncSessions<'_> {
             theirs,
             their_high_water,
             discarded: 0,
+            deferred: None,
         })
     }
 
@@ -201,7 +208,8 @@ impl SyncSessions<'_> {
     }
 
     /// Merges a push: first complete records, then touches, which carry no values. These writes and
-    /// the ones they `replaced` are added to the context.
+    /// the ones they `replaced` are added to the context. The writes of transactions are only stored
+    /// if all can be.
     ///
     /// # Errors
     /// Fails on shutdown, low disk space or a storage error. Some records may have been merged.
@@ -212,7 +220,28 @@ impl SyncSessions<'_> {
         replaced: Vec<Dot>,
     ) -> Result<MergeResult, WriteError> {
         let headers = touches.into_iter().map(|(key, header)| (key, Some(header))).collect();
-        self.store.merge(records, headers, MergeSource::Push { replaced }).await?.require_all()
+        let source = MergeSource::Push { replaced };
+        let merge = move |batch: &mut WriteBatch<'_>, records, headers| {
+            merge_unit(batch, records, headers, &source)
+        };
+        self.store.merge(records, headers, merge).await?.require_all()
+    }
+
+    /// Like [`Self::apply_pushed`] for only a part of what a peer has offered. The writes of
+    /// transactions are handed back in [`MergeResult::deferred`].
+    ///
+    /// # Errors
+    /// Fails in the same cases.
+    pub async fn apply_offered(
+        self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<(Key, Header)>,
+    ) -> Result<MergeResult, WriteError> {
+        let headers = headers.into_iter().map(|(key, header)| (key, Some(header))).collect();
+        let merge = |batch: &mut WriteBatch<'_>, records, headers| {
+            merge(batch, records, headers, &MergeSource::Push { replaced: Vec::new() }, Txns::Defer)
+        };
+        self.store.merge(records, headers, merge).await?.require_all()
     }
 
     /// The writes this node has seen. Records that it still stores may not be listed yet.
@@ -304,32 +333,62 @@ impl Exchange {
         self.discarded > 0
     }
 
-    /// Merges the peer's records for some keys. They are durable when this returns.
+    /// The writes that this node has seen since it sent its context.
+    pub fn seen_since(&self) -> CausalContext {
+        self.store.sessions().context().without(&self.own.context)
+    }
+
+    /// Merges the peer's records for some keys. They are durable when this returns, unless they are
+    /// [deferred](Self::defer_txns).
     ///
     /// # Errors
     /// See [`ExchangeError`]. After an error, do not call [`Self::finish`].
     pub async fn apply(
         &mut self,
         records: Vec<(Key, Record)>,
-        headers: Vec<HeaderOnly>,
+        mut headers: Vec<HeaderOnly>,
     ) -> Result<MergeResult, ExchangeError> {
-        let mut applied = self.merge(records, headers).await?;
-        loop {
-            let (records, headers) = std::mem::take(&mut applied.postponed);
-            if records.is_empty() && headers.is_empty() {
-                return Ok(applied);
-            }
-            applied.extend(self.merge(records, headers).await?);
+        let Some(deferred) = &self.deferred else {
+            return self.merge(records, headers, Txns::Store).await.map(|(applied, _)| applied);
+        };
+        headers.retain(|(key, header)| !deferred.has(key, header.as_ref()));
+        let (mut applied, _) = self.merge(records, headers, Txns::Defer).await?;
+        if self.deferred.as_mut().is_some_and(|it| it.extend(&applied.deferred)) {
+            applied.extend(self.merge_piece().await?);
         }
+        Ok(applied)
     }
 
+    /// Also returns whether one commit was enough.
     async fn merge(
         &mut self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
+        txns: Txns,
+    ) -> Result<(MergeResult, bool), ExchangeError> {
+        let mut applied = self.merge_once(records, headers, txns).await?;
+        let mut is_one_commit = true;
+        loop {
+            let (records, headers) = std::mem::take(&mut applied.postponed);
+            if records.is_empty() && headers.is_empty() {
+                return Ok((applied, is_one_commit));
+            }
+            is_one_commit = false;
+            applied.extend(self.merge_once(records, headers, txns).await?);
+        }
+    }
+
+    async fn merge_once(
+        &mut self,
+        records: Vec<(Key, Record)>,
+        headers: Vec<HeaderOnly>,
+        txns: Txns,
     ) -> Result<MergeResult, ExchangeError> {
         let source = MergeSource::Session { seen: self.theirs(), limits: self.own.limits.clone() };
-        let applied = self.store.merge(records, headers, source).await?;
+        let merge = move |batch: &mut WriteBatch<'_>, records, headers| {
+            merge(batch, records, headers, &source, txns)
+        };
+        let applied = self.store.merge(records, headers, merge).await?;
         self.discarded += applied.discarded;
         self.check()?;
         Ok(applied.require_all()?)
@@ -342,6 +401,8 @@ impl Exchange {
     /// # Errors
     /// See [`ExchangeError`]. The session is then incomplete.
     pub async fn finish(&mut self) -> Result<bool, ExchangeError> {
+        // A record that is still deferred would count as seen, and so as deleted.
+        self.merge_deferred().await?;
         let own = self.own.clone();
         let high_water = self.their_high_water;
         let mut news = self.theirs.without(&own.context);
@@ -393,18 +454,24 @@ impl Store {
         self.shared.sync.progress.notified()
     }
 
-    /// Runs [`merge`] in the writer.
-    pub(crate) async fn merge(
+    /// Runs `merge` in the writer.
+    async fn merge(
         &self,
         records: Vec<(Key, Record)>,
         headers: Vec<HeaderOnly>,
-        source: MergeSource,
+        merge: impl FnOnce(
+            &mut WriteBatch<'_>,
+            Vec<(Key, Record)>,
+            Vec<HeaderOnly>,
+        ) -> Result<MergeResult, WriteError>
+        + Send
+        + 'static,
     ) -> Result<MergeResult, WriteError> {
         let reads = || {
             let keys = records.iter().map(|(key, _)| key);
             Prefetch::of_merge(keys.chain(headers.iter().map(|(key, _)| key)))
         };
         self.prefetch(reads).await;
-        self.run(Some("merge"), move |batch| merge(batch, records, headers, &source)).await
+        self.run(Some("merge"), move |batch| merge(batch, records, headers)).await
     }
 }

@@ -13,14 +13,16 @@ use crate::clocks::ClockReading;
 use crate::engine::{Family, StorageError};
 use crate::format::{Stored, checked_key, meta, scan_while};
 use crate::shared::Shared;
-use crate::sites::on_hub::{check_site_clock, merge_offer, site_timestamp_max};
+use crate::sites::on_hub::{
+    SiteUnit, UnitResult, check_site_clock, merge_unit, site_timestamp_max,
+};
 use crate::state::quota::charge_for;
 use crate::state::{OverQuota, Usage};
 use crate::types::WriteError;
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Header, Key, Share, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
-use kvs_core::proto::site::{Difference, HeldRecord, Offer, PART_BYTES, PushResult, Removal};
+use kvs_core::proto::site::{Difference, HeldRecord, PART_BYTES, Removal};
 
 impl HubSide<'_> {
     /// Counts the reports that a site has sent. May block.
@@ -58,8 +60,7 @@ impl HubSide<'_> {
         job.await
     }
 
-    /// Merges a site's records, which must be [sound](Offer::is_intact). They are pushed to the other
-    /// members like this node's own.
+    /// Merges units of a site. They are pushed to the other members like this node's own.
     ///
     /// # Errors
     /// Fails if the clocks disagree, on shutdown or on a storage error.
@@ -68,10 +69,11 @@ impl HubSide<'_> {
         share: Arc<Share>,
         quota_bytes: u64,
         site_clock: ClockReading,
-        offers: Vec<Offer>,
-    ) -> Result<Vec<PushResult>, WriteError> {
+        units: Vec<SiteUnit>,
+    ) -> Result<Vec<UnitResult>, WriteError> {
         let reads = || {
-            let allowed = offers.iter().filter(|offer| share.may_push(&offer.key, &offer.header));
+            let offers = units.iter().flat_map(|unit| &unit.offers);
+            let allowed = offers.filter(|offer| share.may_push(&offer.key, &offer.header));
             Prefetch::of_merge(allowed.map(|offer| &offer.key))
         };
         self.store.prefetch(reads).await;
@@ -81,8 +83,8 @@ impl HubSide<'_> {
             }
             check_site_clock(batch, site_clock)?;
             let latest = site_timestamp_max(batch);
-            let take = |offer| Ok(merge_offer(batch, &share, quota_bytes, latest, offer)?);
-            offers.into_iter().map(take).collect()
+            let take = |unit| Ok(merge_unit(batch, (&share, quota_bytes), latest, unit)?);
+            units.into_iter().map(take).collect()
         });
         job.await
     }
@@ -98,10 +100,13 @@ impl HubSide<'_> {
         if news.is_empty() {
             return Ok(());
         }
+        let Run(first, _) = share.number().into();
         let job = self.store.run(None, move |batch| {
             let cap = claimed_runs_max(&batch.shared.settings, &batch.context);
             for run in news.runs() {
-                if batch.has_room_for_run(run, cap) {
+                // After a restore, the front of the site's queue may lie below all of its runs. It can
+                // always join this one, of which there is only one.
+                if run.0 == first || batch.has_room_for_run(run, cap) {
                     batch.pending.seen.extend([run]);
                 }
             }
@@ -212,7 +217,7 @@ impl HubSide<'_> {
             current.push(self.store.read_key(key, Shared::stored).await?);
         }
         let writes =
-            sizes.iter().zip(&current).map(|((key, size), old)| (*key, old.as_ref(), *size));
+            sizes.iter().zip(&current).map(|((key, size), old)| (*key, old.as_ref(), Some(*size)));
         let number = site.number();
         let usage = self.store.read(move |store| store.hub().usage(number)).await?;
         Ok(usage.check_writes(number, site.quota_bytes, writes).err())

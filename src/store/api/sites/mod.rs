@@ -1,7 +1,9 @@
 //! The handles for the exchange between a site and its hub. The rules are in [`crate::sites`].
 
+pub(crate) mod attempts;
 mod hub;
 pub(crate) mod outbox;
+pub(crate) mod queue;
 pub(crate) mod reports;
 mod site;
 mod sums;
@@ -71,7 +73,15 @@ impl SharedRanges<'_> {
         self.store.read(read).await
     }
 
-    fn offer_now(self, key: Key, value_bytes_max: usize) -> Result<Option<Offer>, StorageError> {
+    /// Like [`Self::offer`], but may block.
+    ///
+    /// # Errors
+    /// Fails in the same cases.
+    pub fn offer_now(
+        self,
+        key: Key,
+        value_bytes_max: usize,
+    ) -> Result<Option<Offer>, StorageError> {
         let Some(stored) = self.store.shared.stored(&key)? else { return Ok(None) };
         // A hub uses `finalize_timestamps` instead, because it may have no peer to confirm its clock.
         if self.store.shared.is_site()

@@ -11,19 +11,25 @@
 
 use super::SiteSide;
 use crate::engine::StorageError;
-use crate::types::WriteError;
+use crate::types::{FeedPosition, WriteError};
 use kvs_core::model::site::{ALL_KEYS, KeyRange};
 use kvs_core::model::{Dot, Key, Share, SiteNumber};
 use kvs_core::proto::context::{CausalContext, Run};
 
-/// Records to send, and the gaps between their dots, which are claimed afterwards. A hub has room
-/// for the runs of one batch, however scattered the whole outbox is.
-#[derive(Debug, Default)]
-pub struct OutboxBatch {
+/// What is due to a hub.
+#[derive(Debug)]
+pub struct Outbox {
     /// In the order in which they were written.
     pub records: Vec<(Dot, Key)>,
-    /// The site has no record for any of these dots, and will never write one.
-    pub gaps: Vec<Run>,
+    /// The dots to claim. The site has no record for any of them, and will never write one.
+    pub gaps: CausalContext,
+    /// The site's writes that have been overwritten, and that the hub may lack. Another hub may have
+    /// acknowledged them.
+    pub overwritten: CausalContext,
+    /// Whether any of the records has replaced another, and so may free room on the hub.
+    pub has_replacements: bool,
+    /// Every write up to here is included.
+    pub position: FeedPosition,
 }
 
 impl SiteSide<'_> {
@@ -37,8 +43,8 @@ impl SiteSide<'_> {
         if self.store.shared.is_site() { self.store.sessions().context().count() } else { 0 }
     }
 
-    /// Lists what is due to a hub that has `seen` these dots. There is at least one batch. Ask for a
-    /// floor only if the hub does. May block.
+    /// Lists what is due to a hub that has `seen` these dots. Ask for a floor only if the hub does.
+    /// May block.
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
@@ -47,7 +53,8 @@ impl SiteSide<'_> {
         share: &Share,
         seen: &CausalContext,
         with_floor: bool,
-    ) -> Result<Vec<OutboxBatch>, StorageError> {
+    ) -> Result<Outbox, StorageError> {
+        let position = self.store.feed().position();
         // The dots are read before the records, or a new write could be taken for a gap.
         let unsent = self.store.sessions().context();
         let mut gaps = CausalContext::clone(&unsent);
@@ -55,12 +62,17 @@ impl SiteSide<'_> {
             gaps.unite(&self.floor(share).without(seen));
         }
         let mut records = Vec::new();
+        let mut has_replacements = false;
+        let mut overwritten = CausalContext::clone(&unsent);
         let mut search = |range: &KeyRange, gaps: &mut CausalContext| {
             records.extend(self.store.shared_ranges().find(range, usize::MAX, |key, header| {
                 let dot = header.dot;
                 let is_due = unsent.contains(dot) || (share.owns(dot.actor) && !seen.contains(dot));
                 is_due.then(|| {
                     gaps.remove(&Run(dot, dot).into());
+                    has_replacements |= header.parent.is_some() && !key.is_internal();
+                    let own = header.ancestors().filter(|it| share.owns(it.actor));
+                    overwritten.extend(own.chain([dot]).map(Run::up_to));
                     (dot, key)
                 })
             })?);
@@ -73,7 +85,9 @@ impl SiteSide<'_> {
             writable.gaps(&ALL_KEYS).try_for_each(|range| search(&range, &mut gaps))?;
         }
         records.sort_unstable();
-        Ok(batches(records, &gaps, self.store.shared.settings.site_runs_max.div_ceil(4)))
+        overwritten.remove(&seen.without(&unsent));
+        overwritten.remove(&records.iter().map(|(dot, _)| Run(*dot, *dot)).collect());
+        Ok(Outbox { records, gaps, overwritten, has_replacements, position })
     }
 
     /// The site's dots up to the last one that it may have used.
@@ -117,20 +131,4 @@ impl SiteSide<'_> {
         });
         job.await
     }
-}
-
-fn batches(records: Vec<(Dot, Key)>, gaps: &CausalContext, gaps_max: usize) -> Vec<OutboxBatch> {
-    let mut records = records.into_iter().peekable();
-    let mut batches = Vec::new();
-    let mut batch = OutboxBatch::default();
-    for gap in gaps.runs() {
-        batch.records.extend(std::iter::from_fn(|| records.next_if(|(dot, _)| *dot < gap.0)));
-        if batch.gaps.len() == gaps_max {
-            batches.push(std::mem::take(&mut batch));
-        }
-        batch.gaps.push(gap);
-    }
-    batch.records.extend(records);
-    batches.push(batch);
-    batches
 }

@@ -11,13 +11,11 @@ use crate::sites::on_site::{
     HubMergeResult, announce_scope_change, drop_record, merge_from_hub, request_wipe,
 };
 use crate::types::{Causal, WriteError};
+use crate::write::merge::{Txns, batch_bytes_max};
 use kvs_core::model::site::covers;
 use kvs_core::model::{Dot, Key, Share, SiteScope, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{Difference, Terms};
-
-/// Reports copy values, so a job leaves the rest to the next one once its batch is this large.
-const BATCH_BYTES_MAX: usize = 8 << 20;
 
 fn covers_prefix(scope: &SiteScope, prefix: &str) -> bool {
     scope.prefixes().any(|own| covers(own, prefix))
@@ -112,7 +110,34 @@ impl SiteSide<'_> {
         Ok(())
     }
 
-    /// Whether a repair has lost records, and no operator has accepted that yet. May block.
+    /// Makes the next process wait for a hub before it serves, as a new site does.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn require_hub_at_next_start(self) -> Result<(), WriteError> {
+        let job = self.store.run(None, |batch| {
+            batch.overlay.delete(Family::Meta, meta::BOOTSTRAPPED.as_bytes());
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Whether a hub has given this data directory terms for any join string. May block.
+    pub fn has_been_served(self) -> bool {
+        let found = self.store.shared.engine.get(Family::Meta, meta::GRANT.as_bytes());
+        found.is_ok_and(|found| found.is_some())
+    }
+
+    /// Notes that this data directory replaces one that may have had unsent writes.
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn note_lost_data(self) -> Result<(), WriteError> {
+        self.store.put_meta(meta::DATA_LOST, meta::encode(&None::<Timestamp>)).await
+    }
+
+    /// Whether a repair or a new disk has lost records, and no operator has accepted that yet. May
+    /// block.
     pub fn has_lost_data(self) -> bool {
         let found = self.store.shared.engine.get(Family::Meta, meta::DATA_LOST.as_bytes());
         found.is_ok_and(|found| found.is_some())
@@ -145,7 +170,7 @@ impl SiteSide<'_> {
                 return Ok(false);
             }
             let step = self.store.run(Some("merge"), move |batch| {
-                while batch.overlay.bytes < BATCH_BYTES_MAX
+                while batch.overlay.bytes < batch_bytes_max(0)
                     && let Some((key, dot)) = rest.next()
                 {
                     if let Some(current) = batch.current(&key)?.filter(|it| it.header.dot == dot) {
@@ -220,9 +245,12 @@ impl SiteSide<'_> {
         self,
         share: &Arc<Share>,
         differences: Vec<Difference>,
+        txns: Txns,
     ) -> Result<HubMergeResult, WriteError> {
         let reads = || Prefetch::of_merge(differences.iter().map(|difference| &difference.key));
         self.store.prefetch(reads).await;
+        let bytes_max = batch_bytes_max(differences.iter().map(Difference::size).sum());
+        let has_txns = differences.iter().flat_map(|it| &it.held).any(|(it, _)| it.is_in_txn());
         let mut rest = differences.into_iter();
         let mut result = HubMergeResult::default();
         while rest.len() > 0 {
@@ -231,10 +259,16 @@ impl SiteSide<'_> {
                 if !batch.may_share() {
                     return Err(StorageError::Unconfirmed.into());
                 }
-                while batch.overlay.bytes < BATCH_BYTES_MAX
+                let (bytes_max, start) =
+                    (batch.overlay.bytes + bytes_max, batch.pending.feed.len());
+                while batch.overlay.bytes < bytes_max
                     && let Some(difference) = rest.next()
                 {
-                    merge_from_hub(batch, &share, difference, &mut result)?;
+                    merge_from_hub(batch, &share, difference, txns, &mut result)
+                        .inspect_err(|error| txns.on_error(batch, start, error))?;
+                }
+                if has_txns && txns == Txns::Store && rest.len() > 0 {
+                    batch.shared.metrics.backlogs_split.inc();
                 }
                 Ok((rest, result))
             });

@@ -194,13 +194,17 @@ impl Votes<'_> {
                 && record.is_intact()
                 && record.header.version.timestamp <= Timestamp::YEAR_2201
         };
+        let count = records.len();
         let records: Vec<_> = records.into_iter().filter(is_news).filter(is_valid).collect();
         drop(context);
         if records.is_empty() {
             return Ok(());
         }
         let source = MergeSource::Push { replaced: Vec::new() };
-        self.store.run(Some("merge"), move |batch| merge_chosen(batch, records, &source)).await
+        let is_unit = records.len() == count;
+        self.store
+            .run(Some("merge"), move |batch| merge_chosen(batch, records, &source, is_unit))
+            .await
     }
 
     /// Adds the writes of an answered `task` to the audit log. That includes a replayed answer,
@@ -221,7 +225,7 @@ impl Votes<'_> {
                 let timestamp = done.results.iter().find_map(|result| match result {
                     OperationResult::Put(_, timestamp) => Some(*timestamp),
                     OperationResult::Patched(entry) => Some(entry.header.version.timestamp),
-                    OperationResult::Deleted(_) | OperationResult::Got(_) => None,
+                    _ => None,
                 });
                 (txn.written(done), txn.uuid.map(|uuid| (uuid, timestamp)))
             }

@@ -60,6 +60,7 @@ impl Prefetch {
         let operations = txn.success.iter().chain(&txn.failure).map(|operation| match operation {
             Operation::Get(key) => Self { needs_value: true, ..Self::record(key) },
             Operation::Write(key, change) => Self::change(key, change, txn.uuid),
+            Operation::Append(folder, _) => Self::record(folder),
         });
         compared.chain(operations).collect()
     }

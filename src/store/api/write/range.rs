@@ -49,7 +49,7 @@ impl Store {
                 return Err(WriteError::PreconditionFailed { current: None });
             }
             live.retain(|(key, _)| !key.is_strong());
-            Ok(delete_all(batch, &live))
+            Ok(delete_all(batch, &live, true))
         })
         .await
     }
@@ -89,7 +89,7 @@ impl Store {
                             batch.live(&key)?.filter(|it| it.header.version.uuid == old.uuid);
                         unchanged.extend(live.map(|stored| (key, stored)));
                     }
-                    Ok(delete_all(batch, &unchanged))
+                    Ok(delete_all(batch, &unchanged, false))
                 });
                 deleted += step.await?;
             }
@@ -111,13 +111,16 @@ impl Store {
 }
 
 /// Writes tombstones that share one uuid, like the writes of a transaction.
-fn delete_all(batch: &mut WriteBatch<'_>, live: &[(Key, Arc<Stored>)]) -> u64 {
+fn delete_all(batch: &mut WriteBatch<'_>, live: &[(Key, Arc<Stored>)], is_atomic: bool) -> u64 {
     let mut stamp = batch.stamp(None, true);
+    stamp.has_siblings = is_atomic && live.len() > 1;
+    let start = batch.pending.feed.len();
     for (key, stored) in live {
         let header = stamp.header(Some(stored), Content::Tombstone, None);
         batch.put_local(key, stamp.draft(header, NewValue::Bytes(Bytes::new())), "delete");
         stamp.dot = stamp.dot.next();
     }
+    batch.end_unit(start);
     live.len() as u64
 }
 

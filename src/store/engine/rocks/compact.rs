@@ -4,15 +4,19 @@
 //! Neither holds once the node has stopped accepting writes for lack of space.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
 use rocksdb::{BottommostLevelCompaction, CompactOptions, FlushOptions};
 
-use super::open::{BLOB_FAMILIES, BUFFERED_MARKERS_MAX};
 use super::{Database, Rocks, dir};
 use crate::engine::StorageError;
 use crate::engine::{Engine as _, Family};
 
+pub(super) const BLOB_FAMILIES: [Family; 2] = [Family::Values, Family::Superseded];
+/// A scan steps over the deletion marker of every removed record until a compaction drops it, and
+/// an idle database never compacts. This many markers in the memtable of `records` cause a flush.
+pub(super) const BUFFERED_MARKERS_MAX: u64 = 8192;
 /// Roughly how much table data is compacted between checks for cancellation.
 const STEP_BYTES: u64 = 256 << 20;
 /// Garbage in blob files is left alone if it would add less than 1/16 to the free space.
@@ -29,9 +33,24 @@ const BLOB_CUTOFF_MAX: f64 = 0.5;
 const MOVED_PART: u64 = 3;
 /// A shutdown or recovery has to wait until these have been moved.
 const MOVED_BYTES_MAX: u64 = 1 << 30;
+/// A change of a cutoff holds up commits, so routine compactions make do with one that is off by
+/// this factor.
+pub(super) const CUTOFF_TOLERANCE: f64 = 1.5;
+/// Each attempt at a change holds them up this much longer, so that even a busy database gets one.
+const PATIENCE_STEP: Duration = Duration::from_millis(15);
+const PATIENCE_MAX: Duration = Duration::from_secs(2);
+/// The pause between the attempts of a manual compaction.
+const CUTOFF_PAUSE: Duration = Duration::from_millis(250);
 const BLOB_FILES: &str = "rocksdb.num-blob-files";
 const BLOB_GARBAGE: &str = "rocksdb.live-blob-file-garbage-size";
 const BLOB_BYTES: &str = "rocksdb.live-blob-file-size";
+
+#[derive(Default)]
+pub(super) struct BlobCutoffs {
+    /// The share of each family's blob files that a compaction may currently rewrite.
+    current: [f64; BLOB_FAMILIES.len()],
+    patience: Duration,
+}
 
 impl Rocks {
     pub(super) fn compact_families(
@@ -81,6 +100,7 @@ impl Rocks {
         let db = database.writable()?;
         let families = Family::ALL.map(|family| database.family(family));
         let commit = database.last_commit();
+        let _job = self.manual_jobs.read();
         db.flush_cfs_opt(&families, &FlushOptions::default())?;
         // Damage must not keep the rest from being saved.
         self.directory.lock().confirm(commit.unwrap_or_default());
@@ -111,8 +131,14 @@ impl Rocks {
         let mut from = None;
         for to in cuts.iter().map(Some).chain([None]).take_while(|_| !is_cancelled()) {
             dir::check_space_to_compact(&self.dir())?;
-            self.update_blob_cutoff()?;
+            while !self.try_update_blob_cutoffs(1.0)? {
+                if is_cancelled() {
+                    return Ok(());
+                }
+                std::thread::sleep(CUTOFF_PAUSE);
+            }
             let database = self.database()?;
+            let _job = self.manual_jobs.read();
             if let Database::Writable(db) = &*database {
                 db.compact_range_cf_opt(database.family(family), from, to, &options);
             }
@@ -161,20 +187,25 @@ impl Rocks {
     }
 
     /// Keeps compactions from moving values needlessly, or more of them than the disk has room for.
-    pub(super) fn update_blob_cutoff(&self) -> Result<(), StorageError> {
+    /// Returns whether each cutoff is now right within the factor `tolerance`.
+    pub(super) fn try_update_blob_cutoffs(&self, tolerance: f64) -> Result<bool, StorageError> {
         let database = self.database()?;
-        let mut cutoffs = self.blob_cutoffs.lock();
-        for (family, current) in BLOB_FAMILIES.into_iter().zip(&mut *cutoffs) {
+        let BlobCutoffs { current, patience } = &mut *self.blob_cutoffs.lock();
+        for (family, current) in BLOB_FAMILIES.into_iter().zip(current) {
             let cutoff = self.blob_cutoff(&database, family);
-            if let Database::Writable(db) = &*database
-                && current.total_cmp(&cutoff).is_ne()
+            if database.writable().is_err()
+                || cutoff.max(*current) <= tolerance * cutoff.min(*current)
             {
-                let text = cutoff.to_string();
-                let options = [("blob_garbage_collection_age_cutoff", text.as_str())];
-                db.set_options_cf(database.family(family), &options)?;
-                *current = cutoff;
+                continue;
             }
+            *patience = PATIENCE_MAX.min(*patience + PATIENCE_STEP);
+            let option = ("blob_garbage_collection_age_cutoff", &*cutoff.to_string());
+            if !self.try_set_option(family, option, *patience)? {
+                return Ok(false);
+            }
+            *current = cutoff;
         }
-        Ok(())
+        *patience = Duration::ZERO;
+        Ok(true)
     }
 }

@@ -3,6 +3,7 @@
 //! Small records are stored in compressed tables. Large values are stored in blob files, so that
 //! routine compactions don't have to rewrite them.
 
+mod background;
 mod checkpoint;
 mod compact;
 mod dir;
@@ -11,6 +12,7 @@ mod log_format;
 mod open;
 mod replace;
 mod salvage;
+mod settings;
 mod tail;
 mod watermark;
 mod wipe;
@@ -19,7 +21,7 @@ use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,13 +40,14 @@ use crate::engine::{
     StorageError, would_block,
 };
 pub use checkpoint::Checkpoint;
+use compact::BlobCutoffs;
 use kvs_runtime::blocking;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::EngineStats;
 use latency::Latency;
-pub use open::{RocksSettings, is_patched};
 use replace::DatabasePlace;
 use salvage::Salvaged;
+pub use settings::RocksSettings;
 use tail::Tail;
 use watermark::Watermark;
 
@@ -80,8 +83,11 @@ pub struct Rocks {
     /// Locked during a commit.
     tail: Mutex<Tail>,
     damage: Mutex<Option<StorageError>>,
-    /// The share of each family's blob files that a compaction may currently rewrite.
-    blob_cutoffs: Mutex<[f64; open::BLOB_FAMILIES.len()]>,
+    /// Read-locked during each call that begins a flush or a compaction, other than a commit.
+    manual_jobs: RwLock<()>,
+    /// How long commits have waited for flushes and compactions.
+    stalled_micros: AtomicU64,
+    blob_cutoffs: Mutex<BlobCutoffs>,
     /// Whether blob files are rewritten even if that gains no space.
     is_wiping: AtomicBool,
     clock: Clock,
@@ -160,16 +166,14 @@ fn read_error(error: rocksdb::Error) -> StorageError {
 /// Returns the database path in a data directory or backup. The path may not exist yet.
 ///
 /// # Errors
-/// Fails if `dir` only contains a database in another format.
+/// Fails if the newest database in `dir` has another format.
 pub fn database_dir(dir: &Path) -> Result<PathBuf, OpenError> {
     let ours = dir.join(DATABASE_DIR);
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
     // Ours may be a leftover from before an upgrade, so it does not count beside a newer one.
     match entries.map(|entry| entry.path()).max_by_key(|path| format_of(path)) {
-        Some(other) if format_of(&other) > format_of(&ours) => Err(OpenError::NewerFormat(other)),
-        Some(other) if format_of(&other) == format_of(&ours) => Ok(ours),
-        Some(other) if format_of(&other).is_some() && !ours.exists() => {
-            Err(OpenError::OlderFormat(other))
+        Some(other) if format_of(&other).is_some() && format_of(&other) != format_of(&ours) => {
+            Err(OpenError::OtherFormat(other))
         }
         _ => Ok(ours),
     }
@@ -454,6 +458,7 @@ impl Database {
         let db = self.writable()?;
         let options = &mut WriteOptions::default();
         options.set_sync(sync);
+        options.set_no_slowdown(true);
         // A transaction indexes and tracks every write, so use one only if it has something to
         // check. Plain writes can race with transactions, but there is only one writer.
         if changes.expected.is_empty() {
@@ -556,10 +561,9 @@ impl Engine for Rocks {
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
-        let database = self.database()?;
         let sync = self.settings.sync || changes.must_sync;
         let mut tail = self.tail.lock();
-        self.note_damage(database.commit(changes, sync))?;
+        self.note_damage(self.commit_when_ready(changes, sync))?;
         self.check_log(&mut tail, !changes.writes.is_empty())?;
         let last =
             changes.writes.last().filter(|(family, key, _)| (*family, &**key) == LAST_COMMIT);
@@ -630,6 +634,7 @@ impl Engine for Rocks {
 
     fn checkpoint(&self) -> Result<Checkpoint, StorageError> {
         // A checkpoint has to flush the write-ahead logs first.
+        let _job = self.manual_jobs.read();
         Checkpoint::take(self.database()?.writable()?, &self.place)
     }
 
@@ -652,7 +657,7 @@ impl Engine for Rocks {
         {
             tracing::debug!(%error, "cannot save the writes of a lost log");
         }
-        if let Err(error) = self.update_blob_cutoff() {
+        if let Err(error) = self.try_update_blob_cutoffs(compact::CUTOFF_TOLERANCE) {
             tracing::debug!(%error, "cannot adapt compactions to the free space");
         }
         if let Err(error) = self.flush_markers() {

@@ -1,11 +1,12 @@
 //! RocksDB options, including the limits on memory and open files.
 
 use std::path::Path;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rocksdb::properties::{self, PropName};
 use rocksdb::statistics::{StatsLevel, Ticker};
 use rocksdb::{
@@ -13,10 +14,12 @@ use rocksdb::{
     DBRecoveryMode, ErrorKind, OptimisticTransactionDB, Options, WriteBufferManager,
 };
 
+use super::background::{NO_SPONTANEOUS_JOBS, family_that_prevents_resuming};
+use super::compact::{BLOB_FAMILIES, BlobCutoffs};
 use super::latency::Latency;
 use super::replace::DatabasePlace;
 use super::tail::Tail;
-use super::{Database, OpenedDirectory, Rocks, dir, log_format};
+use super::{Database, OpenedDirectory, Rocks, RocksSettings, dir, log_format};
 use crate::engine::pinned::unpin;
 use crate::engine::{Family, StorageError};
 use kvs_runtime::clock::Clock;
@@ -38,8 +41,7 @@ pub(super) const LOG_BYTES_MAX: u64 = 64 << 20;
 const MANIFEST_BYTES_MAX: usize = 16 << 20;
 /// RocksDB starts a compaction once the blob files that it may rewrite are half garbage.
 const BLOB_GC_GARBAGE_MAX: f64 = 0.5;
-/// The default level takes a quarter longer for documents of 1 kB, and saves next to nothing. The C
-/// API has no function for this option.
+/// The default level takes a quarter longer for documents of 1 kB, and saves next to nothing.
 const BLOB_LEVEL: &str = "blob_compression_opts={level=1}";
 const FILE_BYTES: u64 = 16 << 20;
 /// A compaction frees its input only after writing all its output, so it has to fit in the default
@@ -51,10 +53,6 @@ const POINTER_TABLES: TableSizes =
     TableSizes { file: 2 << 20, first_level: 8 << 20, compaction: 16 << 20 };
 /// New files go to the disk in steps of this size. A commit would have to wait behind a whole one.
 const WRITEBACK_BYTES: u64 = 256 << 10;
-pub(super) const BLOB_FAMILIES: [Family; 2] = [Family::Values, Family::Superseded];
-/// A scan steps over the deletion marker of every removed record until a compaction drops it, and
-/// an idle database never compacts. This many markers in the memtable of `records` cause a flush.
-pub(super) const BUFFERED_MARKERS_MAX: u64 = 8192;
 /// A file of `records` is compacted if half of this many consecutive entries are deletion markers.
 const MARKERS_WINDOW: usize = 4096;
 /// Superseded values of at least this size are stored in blob files.
@@ -76,25 +74,6 @@ struct TableSizes {
     first_level: u64,
     /// Any other compaction.
     compaction: u64,
-}
-
-/// Settings for opening a database.
-#[derive(Clone, Copy, Debug)]
-pub struct RocksSettings {
-    /// The size of the block cache.
-    pub cache_bytes: usize,
-    /// The total memtable size that triggers a flush.
-    pub buffer_bytes: usize,
-    /// How many data files may be open at once.
-    pub data_files_max: u32,
-    /// Whether each commit is synced to disk.
-    pub sync: bool,
-}
-
-impl RocksSettings {
-    /// For a database that is only read or filled once, and does not serve requests.
-    pub const OFFLINE: Self =
-        Self { cache_bytes: 8 << 20, buffer_bytes: 48 << 20, data_files_max: 64, sync: true };
 }
 
 impl Rocks {
@@ -125,6 +104,8 @@ impl Rocks {
             directory,
             tail: Mutex::default(),
             damage: Mutex::default(),
+            manual_jobs: RwLock::default(),
+            stalled_micros: 0.into(),
             blob_cutoffs: Mutex::default(),
             is_wiping: false.into(),
             clock: Clock::system(),
@@ -273,20 +254,26 @@ impl Rocks {
             buffer_bytes: sum(properties::CUR_SIZE_ALL_MEM_TABLES),
             level0_files: sum(&properties::num_files_at_level(0)),
             pending_compaction_bytes: sum(properties::ESTIMATE_PENDING_COMPACTION_BYTES),
-            stalled_micros: counted(Ticker::StallMicros),
+            stalled_micros: self.stalled_micros.load(Ordering::Relaxed),
             is_stopped: database.property(Family::Records, properties::IS_WRITE_STOPPED) > 0,
         }
     }
 
     pub(super) fn families(&self, compacts: bool) -> impl Iterator<Item = ColumnFamilyDescriptor> {
-        self.blob_cutoffs.lock().fill(0.0);
-        Family::ALL.into_iter().map(move |family| {
+        *self.blob_cutoffs.lock() = BlobCutoffs::default();
+        let used = Family::ALL.into_iter().map(move |family| {
             let mut options = family_options(family, &self.cache);
             options.set_write_buffer_size(self.settings.buffer_bytes / BUSY_FAMILIES);
             options.set_disable_auto_compactions(!compacts);
             ColumnFamilyDescriptor::new(family.name(), options)
-        })
+        });
+        used.chain([family_that_prevents_resuming()])
     }
+}
+
+/// Returns the options that the C API has no functions for.
+fn options_by_name() -> Result<Options, rocksdb::Error> {
+    Options::default().get_options_from_string(format!("{BLOB_LEVEL};{NO_SPONTANEOUS_JOBS}"))
 }
 
 fn family_options(family: Family, cache: &Cache) -> Options {
@@ -299,7 +286,7 @@ fn family_options(family: Family, cache: &Cache) -> Options {
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_pin_top_level_index_and_filter(true);
-    let mut options = Options::default().get_options_from_string(BLOB_LEVEL).unwrap_or_default();
+    let mut options = options_by_name().unwrap_or_default();
     options.set_block_based_table_factory(&table);
     options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_PART);
     options.set_memtable_whole_key_filtering(true);
@@ -335,17 +322,12 @@ fn locked_or_failed(dir: &Path, error: rocksdb::Error) -> StorageError {
     if locked { StorageError::Locked { path: unpin(&dir.display()) } } else { error.into() }
 }
 
-/// Whether the RocksDB in this process has `deploy/release/rocksdb.patch`.
-pub fn is_patched() -> bool {
-    Options::default().get_options_from_string("is_patched_for_kvs=true").is_ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn rocksdb_knows_the_option_for_the_level_of_blobs() {
-        Options::default().get_options_from_string(BLOB_LEVEL).unwrap();
+    fn rocksdb_knows_the_options_that_are_set_by_name() {
+        options_by_name().unwrap();
     }
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 
-use super::open::{BUFFERED_MARKERS_MAX, LOG_BYTES_MAX};
-use super::{Arc, Changes, Engine, Family, Path, Rocks, StorageError};
+use super::compact::BUFFERED_MARKERS_MAX;
+use super::open::LOG_BYTES_MAX;
+use super::{Arc, Changes, Engine, Family, Path, Rocks, RocksSettings, StorageError};
 use crate::engine::ScanStep;
 use kvs_runtime::blocking;
 
@@ -314,6 +315,41 @@ fn values_are_only_moved_once_there_is_garbage_among_them() {
     assert_eq!(change([2, 7], Some(noise().into())), oldest);
     change([0, 1], None);
     assert_ne!(change([2, 3], None), oldest);
+}
+
+/// Each commit fills a memtable, so commits stall, and some job is nearly always running.
+#[test]
+#[ignore = "slow"]
+fn disk_use_levels_off_under_constant_writes() {
+    const VALUE_BYTES: usize = 64 << 10;
+    const KEYS: u16 = 256;
+    let dir = tempfile::tempdir().unwrap();
+    let settings = RocksSettings { buffer_bytes: 3 << 19, sync: false, ..RocksSettings::OFFLINE };
+    let rocks = Rocks::open_with(dir.path(), settings).unwrap();
+    let value = bytes::Bytes::from(noise()).slice(..VALUE_BYTES);
+    let write = || {
+        for round in 0..1500_u16 {
+            let hot = (0..15).map(|at| (round * 15 + at) % KEYS);
+            // One value of each file is never replaced, so only moving it can free the file.
+            let keys = hot.chain([KEYS + round]).map(|key| key.to_be_bytes().to_vec());
+            rocks
+                .commit(&keys.map(|key| (Family::Values, key, Some(value.clone()))).collect())
+                .unwrap();
+        }
+    };
+    let mut peak = 0;
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(write);
+        while !writer.is_finished() {
+            rocks.fit_to_disk();
+            peak = peak.max(rocks.used_bytes().unwrap().unwrap());
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    });
+    let live = (u64::from(KEYS) + 1500) * VALUE_BYTES as u64;
+    println!("{} MiB at most for {} MiB of values", peak >> 20, live >> 20);
+    assert!(peak < 4 * live, "{peak} bytes");
+    assert!(rocks.stats().unwrap().stalled_micros > 0);
 }
 
 /// Ascending keys make tables that never overlap, so RocksDB has no reason to rewrite them.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rocksdb::BottommostLevelCompaction::ForceOptimized;
 
-use super::open::BLOB_FAMILIES;
+use super::compact::BLOB_FAMILIES;
 use super::{Rocks, dir};
 use crate::engine::{Family, StorageError};
 
@@ -34,7 +34,7 @@ impl Rocks {
         self.is_wiping.store(true, Ordering::Relaxed);
         let replaced = self.replace_files(".blob", &BLOB_FAMILIES, is_cancelled);
         self.is_wiping.store(false, Ordering::Relaxed);
-        replaced.and(self.update_blob_cutoff())
+        replaced
     }
 
     /// Compacts the `families` until none of the present files that end in `suffix` is left.

@@ -16,7 +16,7 @@ use crate::{
     CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult, Operation,
     OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write,
 };
-use kvs_core::model::ancestry::Causality;
+use kvs_core::model::causality::Causality;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{
     Ancestry, Condition, Content, Dot, Expected, Header, Key, NodeId, Receipt, Record, Tags,
@@ -445,7 +445,7 @@ impl Model {
         if matches!(write.change, Change::Delete | Change::Touch(_)) && previous.is_none() {
             return Err(Answer::NotFound);
         }
-        let header = self.put(key, &write.change, uuid, false);
+        let header = self.put(key, &write.change, uuid, None);
         let previous = previous.map(|version| (version.uuid, version.timestamp));
         let receipt = Receipt {
             uuid,
@@ -477,8 +477,10 @@ impl Model {
             .collect();
         let operations = if failed.is_empty() { &txn.success } else { &txn.failure };
         let (mut results, mut places, mut read) = (Vec::new(), Vec::new(), 0);
+        let writes = operations.iter().filter(|it| matches!(it, Operation::Write(..))).count();
         for operation in operations {
             results.push(match operation {
+                Operation::Append(..) => unreachable!("no step appends"),
                 Operation::Get(key) => {
                     let got = self.get(key);
                     read += got.as_ref().map_or(0, |entry| entry.header.content.size());
@@ -500,7 +502,7 @@ impl Model {
                     return Err(Answer::NotFound);
                 }
                 Operation::Write(key, change) => {
-                    let header = self.put(key, change, uuid, true);
+                    let header = self.put(key, change, uuid, Some(writes));
                     places.push(Some(key.clone()));
                     match change {
                         Change::Delete => OperationResult::Deleted(true),
@@ -515,8 +517,8 @@ impl Model {
         Ok((Answer::Done(TxnDone { failed, results }), Some(places)))
     }
 
-    /// Applies a client's put or delete.
-    fn put(&mut self, key: &Key, change: &Change, uuid: Uuid, in_txn: bool) -> Header {
+    /// Applies a client's put or delete, which may be one of the `txn_writes` of a transaction.
+    fn put(&mut self, key: &Key, change: &Change, uuid: Uuid, txn_writes: Option<usize>) -> Header {
         let held = self.records.get(key).map(|held| held.record.header.clone());
         let replaced = held.as_ref().map(|held| held.version.timestamp);
         let replaced = replaced.filter(|at| *at <= self.now.plus(self.rules.clock_drift_max));
@@ -551,7 +553,7 @@ impl Model {
             }
         };
         let (origin, dot) = (self.rules.node, self.new_dot());
-        let header = Header {
+        let mut header = Header {
             version: Version { timestamp, origin_joined_at: self.rules.joined_at, uuid },
             dot,
             origin,
@@ -560,8 +562,11 @@ impl Model {
             expires_at,
             content,
         };
+        if txn_writes > Some(1) {
+            header.flag_in_txn();
+        }
         let record = Record { header: header.clone(), body };
-        let mut held = held_as(record, in_txn);
+        let mut held = held_as(record, txn_writes.is_some());
         held.written_after = (!is_shared).then_some(self.uptime);
         if let (Change::Touch(_), Some(before)) = (change, self.records.get(key)) {
             held.touched = before.touched + 1;

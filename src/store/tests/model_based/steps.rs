@@ -596,7 +596,7 @@ fn alter(request: Request, alteration: Alteration) -> Request {
         Request::Txn(mut txn) => {
             let writes = txn.success.iter_mut().find_map(|operation| match operation {
                 Operation::Write(key, change) => Some((key, change)),
-                Operation::Get(_) => None,
+                Operation::Get(_) | Operation::Append(..) => None,
             });
             match (alteration, writes) {
                 (Alteration::Kind, Some((key, change))) => {

@@ -548,6 +548,24 @@ def test_a_revocation_reaches_every_member_that_it_can(world):
     assert [host.answers(leaked) for host in world.hosts] == [401] * 3
 
 
+def test_a_full_disk_is_left_as_it_was_found(world):
+    (host,) = world.install(1)
+    room = host.program.stat().st_size + (1 << 20)
+    host.run(
+        f"mkdir /run/small && mount -t tmpfs -o size={room} tmpfs /run/small"
+        " && cp -p /usr/local/bin/kvs /run/small && mount --bind /run/small /usr/local/bin"
+    ).succeeded()
+    world.replace_program((world.work / "kvs").read_bytes() + b"+")
+    ended = world.cluster("up")
+    assert host.run("ls /usr/local/bin /var/lib").succeeded().split() == [
+        *["/usr/local/bin:", "kvs"],
+        *["/var/lib:", "kvs"],
+    ]
+    ended.failed("No space left")
+    host.run(f"mount -o remount,size={2 * room} /run/small").succeeded()
+    world.must("up")
+
+
 def test_a_certificate_keeps_its_names_until_they_are_dropped(world):
     (host,) = world.install(1, "set sync.interval 7s")
     (host.home / "etc/hosts").write_text(f"{host.address} new.test\n")

@@ -4,7 +4,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 
 use super::{acquire, create_session, hold, pair, three_voters};
-use crate::support::Testbed;
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
 #[tokio::test]
 #[ignore = "slow"]
@@ -72,4 +72,45 @@ async fn a_session_expires_after_a_restart() {
     let node = node.kill_and_restart().await;
     let index = &pair(&node.client, "strong/job").await["ModifyIndex"];
     node.client.get(&format!("/v1/kv/strong/job?index={index}&wait=50s")).await.expect(404);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_session_may_name_another_member() {
+    let nodes = three_voters(Testbed::clustered()).await.nodes;
+    let (client, other) = (&nodes[0].client, &nodes[1].place.name);
+    nodes[0].shows(&nodes[1].id, "alive").await;
+    let id = create_session(client, &json!({ "Node": other })).await;
+    let listed = client.get(&format!("/v1/session/node/{other}")).await.json();
+    assert_eq!([&listed[0]["ID"], &listed[0]["Node"]], [&json!(id), &json!(other)]);
+}
+
+/// Waits until stale reads say that the node is in contact, or that it is not.
+async fn admits_contact(node: &Node, paths: &[&str], has_contact: bool) {
+    for path in paths {
+        eventually(SOON, path, async || {
+            let answer = node.client.get(path).await;
+            let said = ["x-consul-knownleader", "x-consul-lastcontact"].map(|it| answer.header(it));
+            let millis = said[1].and_then(|it| it.parse::<u64>().ok());
+            let is_right = said[0] == Some(&has_contact.to_string())
+                && millis.is_some_and(|it| (it == 0) == has_contact);
+            ensure(is_right, || format!("{said:?}"))
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_stale_read_admits_that_its_node_is_cut_off() {
+    let mut nodes = three_voters(Testbed::clustered()).await.nodes;
+    let shop = site::start(&nodes[0], "shop", &["--read", "app"]).await;
+    let paths = ["/v1/kv/app/a?stale", "/v1/kv/strong/?stale&recurse", "/v1/session/list?stale"];
+    admits_contact(&nodes[0], &paths, true).await;
+    admits_contact(&shop, &paths[..1], true).await;
+    nodes[1].stop().await;
+    nodes[2].stop().await;
+    admits_contact(&nodes[0], &paths, false).await;
+    nodes[0].stop().await;
+    admits_contact(&shop, &paths[..1], false).await;
 }

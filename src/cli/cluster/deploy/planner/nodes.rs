@@ -7,7 +7,7 @@ use similar::{ChangeTag, TextDiff};
 
 use super::Planner;
 use crate::cluster::backup::CLOSED;
-use crate::cluster::deploy::checks::{Host, LOCK_OUT};
+use crate::cluster::deploy::checks::{Host, LOCK_OUT, TOO_OLD};
 use crate::cluster::deploy::facts::{Facts, Quorum};
 use crate::cluster::deploy::step::{Action, Call, ExtraFacts, Step};
 use crate::cluster::deploy::{Command, Files, Situation, refusal, report};
@@ -122,6 +122,7 @@ impl<'a> Planner<'a> {
 
     pub(super) fn up(&mut self) -> Result {
         self.require_hosts(|name| !self.keys.has_member(name))?;
+        self.check_releases()?;
         self.print_changes();
         self.warn_of_move();
         // A removal may have found no node running, or the operator has used --force.
@@ -136,6 +137,33 @@ impl<'a> Planner<'a> {
         self.fail_if_members_missed();
         self.is_revoking = false;
         self.start_and_update();
+        Ok(())
+    }
+
+    /// Fails if a new binary would cut off a member whose host has not answered. The sites that it
+    /// cuts off are only named, because a site loses nothing by being offline.
+    fn check_releases(&mut self) -> Result {
+        let situation = self.situation;
+        let mut members = self.hosts.iter().filter(|host| host.facts.has_data);
+        if !members.any(|host| host.missing_program(situation).is_some()) {
+            return Ok(());
+        }
+        if let Some(name) = situation.node_facts().flat_map(|node| &node.too_old).next() {
+            return Err(refusal(format!("{name} {TOO_OLD}")));
+        }
+        let lists: Vec<_> = self.hosts.iter().filter_map(|it| it.facts.sites.as_ref()).collect();
+        let too_old = lists.iter().copied().flatten().filter(|site| site.is_too_old);
+        let mut names: BTreeSet<_> = too_old.map(|site| site.name.as_str()).collect();
+        if lists.is_empty() {
+            names.insert("(unknown, because no node lists them)");
+        }
+        if !names.is_empty() {
+            self.warn(format!(
+                "these sites run a release before 0.5.0, which hubs after 0.5.0 refuse: {}. Each is \
+                 then offline until you upgrade it, and delivers its unsent writes afterwards",
+                Vec::from_iter(names).join(", ")
+            ));
+        }
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Tests the planner against a model of the hosts, which checks the rules at every step.
 
 mod advice;
+mod releases;
 mod world;
 
 use std::collections::BTreeMap;
@@ -569,13 +570,6 @@ fn a_lockout_can_be_completed_after_its_new_ca_was_overwritten() {
     }
     world.must(1, "up --overwrite n1");
     world.must(1, "rotate-certs");
-}
-
-#[test]
-fn a_cluster_of_0_1_0_is_refused() {
-    let mut world = World::new(1);
-    world.machine("n1").facts.version = "kvs 0.1.0".to_owned();
-    world.refuses(0, "up", "first upgrade it to 0.2.0");
 }
 
 #[test]

@@ -371,9 +371,9 @@ impl World {
                 is_ready: true,
                 members: connected.clone(),
                 connected,
-                ..NodeFacts::default()
+                ..facts.node.take().unwrap_or_default()
             });
-            facts.sites = Some(Vec::new());
+            facts.sites.get_or_insert_default();
         }
         run.facts.insert(name.to_owned(), Ok(facts));
         run.seen.insert(name.to_owned(), machine.trusted());

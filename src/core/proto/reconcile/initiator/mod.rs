@@ -81,6 +81,8 @@ pub struct Initiator {
     twins: BTreeSet<Dot>,
     /// Keys whose record at the responder is out of date, until the local one has been sent.
     owed: BTreeSet<Key>,
+    /// Keys whose local record will be replaced by one of the responder's that has already arrived.
+    deferred: BTreeSet<Key>,
 }
 
 impl Initiator {
@@ -104,6 +106,7 @@ impl Initiator {
             doubted: BTreeSet::new(),
             twins: BTreeSet::new(),
             owed: BTreeSet::new(),
+            deferred: BTreeSet::new(),
             seen,
         }
     }
@@ -396,6 +399,12 @@ impl Initiator {
     /// the local one. A listing would miss a tombstone that is dropped before its turn comes.
     pub fn queue_newer(&mut self, keys: &[Key]) {
         self.owed.extend(keys.iter().cloned());
+    }
+
+    /// The keys for which the merge of the responder's record has been deferred. The caller keeps this
+    /// up to date, or each such record is asked for a second time.
+    pub fn deferred(&mut self) -> &mut BTreeSet<Key> {
+        &mut self.deferred
     }
 
     /// Checks the invariants in debug builds, including the simulator.

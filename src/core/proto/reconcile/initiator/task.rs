@@ -248,7 +248,7 @@ impl Initiator {
             && bytes <= self.limits.records_bytes_max
             && let Some(key) = keys.pop()
         {
-            self.owed.remove(&key);
+            let is_replaced = !self.owed.remove(&key) && self.deferred.contains(&key);
             let (header, body) = if let Some(header) =
                 replica.header_only(&key, header_only_min).map_err(SessionError::Store)?
             {
@@ -260,7 +260,7 @@ impl Initiator {
                 continue;
             };
             let is_unwanted = self.paused.is_some() && header.content != Content::Tombstone;
-            if is_unwanted || theirs.contains(&replica.id(&key, &header)) {
+            if is_unwanted || is_replaced || theirs.contains(&replica.id(&key, &header)) {
                 continue;
             }
             if self.seen.contains(header.dot) && !self.twins.contains(&header.dot) {

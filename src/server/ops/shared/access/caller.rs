@@ -1,14 +1,14 @@
-//! The sender of a request, and its rights to prefixes and to the node. `right` has the rights to a
-//! single key.
+//! The sender of a request, and its rights to prefixes and to the node. `key_checks` has the rights
+//! to a single key.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 
-use super::right::{check_not_internal, check_unreserved};
+use super::bounds::Bounds;
+use super::reserved::{check_not_internal, check_unreserved};
 use super::scope::{TokenScope, covered_parts, covers_all, escaped, overlap};
-use super::site::Bounds;
 use super::token::{Claims, Token};
 use crate::ops::shared::error::{Error, Extra};
 use kvs_client::api::code::Code;

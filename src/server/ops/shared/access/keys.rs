@@ -12,11 +12,10 @@ use ring::rand::SystemRandom;
 use ring::signature::{Ed25519KeyPair, KeyPair as _, Signature};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use x509_parser::pem::Pem;
 
-use super::token::{self, Claims, TokenError};
-use kvs_runtime::blocking;
-use kvs_runtime::certificate::{CertificateError, encode_pem};
+use kvs_core::model::pem;
+use kvs_runtime::certificate::CertificateError;
+use kvs_runtime::{blocking, input};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The DER prefix of an Ed25519 `SubjectPublicKeyInfo` (RFC 8410, section 4).
@@ -125,15 +124,15 @@ impl PublicKeys {
 }
 
 fn read_public(path: &Path) -> Result<[u8; PUBLIC_BYTES], CertificateError> {
-    let text = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
-    if String::from_utf8_lossy(&text).contains("PRIVATE KEY-----") {
+    let text = input::read_text(path).map_err(|error| unreadable(path, &error))?;
+    if text.contains("PRIVATE KEY-----") {
         return Err(CertificateError(format!(
             "{} contains a private key, so anyone who can read it can issue tokens; keep only \
              public keys (.pub.pem) in this directory",
             path.display()
         )));
     }
-    pem(&text, "PUBLIC KEY")
+    first_block(&text, "PUBLIC KEY")
         .and_then(|der| der.strip_prefix(&SPKI)?.try_into().ok())
         .ok_or_else(|| no_key(path, "Ed25519 public key in PEM format"))
 }
@@ -150,8 +149,8 @@ impl SigningKey {
     /// # Errors
     /// Fails if the file is unreadable or does not contain an Ed25519 private key.
     pub fn read(path: &Path) -> Result<Self, CertificateError> {
-        let text = std::fs::read(path).map_err(|error| unreadable(path, &error))?;
-        let key = pem(&text, "PRIVATE KEY").and_then(|der| {
+        let text = input::read_text(path).map_err(|error| unreadable(path, &error))?;
+        let key = first_block(&text, "PRIVATE KEY").and_then(|der| {
             let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).ok()?;
             let public = pair.public_key().as_ref().try_into().ok()?;
             Some(Self { pair, public })
@@ -169,9 +168,9 @@ impl SigningKey {
         let seed: [u8; SEED_BYTES] = ring::rand::generate(&SystemRandom::new())?.expose();
         let pair =
             Ed25519KeyPair::from_seed_unchecked(&seed).map_err(|_| ring::error::Unspecified)?;
-        let private = encode_pem("PRIVATE KEY", [PKCS8.as_slice(), &seed].concat());
+        let private = pem::encode("PRIVATE KEY", [PKCS8.as_slice(), &seed].concat());
         let public =
-            encode_pem("PUBLIC KEY", [SPKI.as_slice(), pair.public_key().as_ref()].concat());
+            pem::encode("PUBLIC KEY", [SPKI.as_slice(), pair.public_key().as_ref()].concat());
         Ok((private, public))
     }
 
@@ -180,13 +179,8 @@ impl SigningKey {
         thumbprint(&self.public)
     }
 
-    /// Returns the claims of a token that this key has signed, whatever its dates are.
-    ///
-    /// # Errors
-    /// Fails if the token is malformed, or has another signature.
-    pub fn verify(&self, text: &str) -> Result<Claims, TokenError> {
-        let keys = PublicKeys([(self.thumbprint(), (self.public, PathBuf::new()))].into());
-        Ok(token::verify(text, &keys)?.claims)
+    pub(super) fn public_keys(&self) -> PublicKeys {
+        PublicKeys([(self.thumbprint(), (self.public, PathBuf::new()))].into())
     }
 
     pub(super) fn sign(&self, message: &[u8]) -> Signature {
@@ -195,9 +189,8 @@ impl SigningKey {
 }
 
 /// Decodes the first PEM block with this label.
-fn pem(text: &[u8], label: &str) -> Option<Vec<u8>> {
-    let mut parts = Pem::iter_from_buffer(text).filter_map(Result::ok);
-    parts.find(|part| part.label == label).map(|part| part.contents)
+fn first_block(text: &str, label: &str) -> Option<Vec<u8>> {
+    pem::decode(text, label).ok()?.into_iter().next()
 }
 
 /// The thumbprint of a public key (RFC 7638; RFC 8037, appendix A.3).

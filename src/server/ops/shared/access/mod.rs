@@ -4,11 +4,14 @@
 //! Unauthorized requests must learn nothing about values, and tokens must never appear in logs,
 //! errors or metrics.
 
+mod bounds;
 mod caller;
 mod expiring;
 mod in_flight;
+mod key_checks;
 mod keys;
 mod rates;
+mod reserved;
 mod right;
 mod scope;
 mod site;
@@ -23,14 +26,16 @@ use std::time::Duration;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
+pub(in crate::ops) use bounds::{Bounds, ForwardedRequest};
 pub(crate) use caller::{Caller, ClientConnection};
 use expiring::ExpiringTokens;
 pub(in crate::ops) use in_flight::WritesInFlight;
 pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;
+pub(in crate::ops) use reserved::RESERVED;
+pub use reserved::is_reserved;
 pub(crate) use right::Right;
 pub use scope::TokenScope;
-pub(in crate::ops) use site::Bounds;
 pub(crate) use site::Rights;
 use token::Token;
 pub use token::{Claims, TokenError, read as read_token, sign as sign_token};

@@ -6,28 +6,16 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::bounds::{Bounds, ForwardedRequest};
 use super::scope::{covered_parts, covers_all, overlap};
 use super::token::Token;
-use super::{AccessControl, Caller, Claims, Right};
+use super::{AccessControl, Caller, Claims};
 use crate::ops::shared::error::Error;
-use crate::ops::shared::forwarded::ForwardedRequest;
 use kvs_client::api::code::Code;
-use kvs_core::model::{Key, Prefix, SiteNumber, SiteRecord, SiteScope, TextPrefix, quoted};
+use kvs_core::model::{Prefix, SiteRecord, SiteScope, TextPrefix, quoted};
 
 /// A session is rewritten with each renewal, and its owner's name is part of it.
 const NAME_BYTES_MAX: usize = 1024;
-
-pub(in crate::ops) enum Bounds {
-    /// This node is the site.
-    Own {
-        number: SiteNumber,
-        scope: Arc<SiteScope>,
-        /// Why the site is still syncing, in which case it may not know its scope yet.
-        syncing: Option<Error>,
-    },
-    /// This node is the hub, and lets the site reach only strong keys.
-    Forwarded(ForwardedRequest),
-}
 
 /// What a site says about its client. The hub cannot verify this, but it only narrows the scope.
 ///
@@ -38,36 +26,8 @@ pub(crate) struct Rights {
     read: bool,
     write: bool,
     claims: Option<Claims>,
-    /// The site's setting. A site of 0.1.0 does not send it, and the hub then applies its own.
+    /// The site's setting, which it always sends.
     cas_enabled: Option<bool>,
-}
-
-impl Bounds {
-    fn scope(&self) -> &SiteScope {
-        match self {
-            Self::Own { scope, .. } => scope,
-            Self::Forwarded(forwarded) => &forwarded.site.scope,
-        }
-    }
-
-    pub(super) fn prefixes(&self, is_write: bool) -> impl Iterator<Item = &Prefix> {
-        let scope = self.scope();
-        scope.write().iter().chain(if is_write { &[] } else { scope.read() })
-    }
-
-    pub(super) fn right(&self, key: &Key) -> Right {
-        match self {
-            Self::Forwarded(_) if !key.is_strong() => Right::NONE,
-            Self::Own { number, syncing: None, .. }
-                if SiteNumber::of_status(key).is_some_and(|(site, _)| site == *number) =>
-            {
-                Right::ALL
-            }
-            _ if self.scope().writes(key) => Right::ALL,
-            _ if self.scope().reads(key) => Right::READ,
-            _ => Right::NONE,
-        }
-    }
 }
 
 impl Caller {
@@ -172,7 +132,7 @@ impl AccessControl {
             may_do_anything: rights.anything,
             anyone_may_read: rights.read,
             anyone_may_write: rights.write,
-            cas_enabled: rights.cas_enabled.unwrap_or(self.config.cas_enabled),
+            cas_enabled: rights.cas_enabled.unwrap_or_default(),
             token: rights.claims.map(|claims| Arc::new(Token::new(claims, String::new(), 0))),
             address,
             author: None,

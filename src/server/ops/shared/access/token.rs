@@ -214,3 +214,12 @@ fn time_claim(claims: &Value, name: &'static str) -> Result<u64, TokenError> {
     let time = number.and_then(|number| Duration::try_from_secs_f64(number).ok());
     time.map(|time| time.as_secs()).ok_or(TokenError::Claim(name, "a number of seconds since 1970"))
 }
+impl SigningKey {
+    /// Returns the claims of a token that this key has signed, whatever its dates are.
+    ///
+    /// # Errors
+    /// Fails if the token is malformed, or has another signature.
+    pub fn verify(&self, text: &str) -> Result<Claims, TokenError> {
+        Ok(verify(text, &self.public_keys())?.claims)
+    }
+}

@@ -1,40 +1,55 @@
 //! The only way from a request to the store's writer or to the quorum.
 //!
 //! [`Ops::commit`] takes a write as data, and checks the caller's right to it, whatever was checked
-//! before. The rest of `ops` only has the handles in `readers`, which cannot write keys.
+//! before. `.clippy.toml` keeps the rest of the crate from calling anything that writes a key.
 //!
 //! `strong` has the writes that wait for the quorum, `txn` the transactions, and `swap_queues` the
 //! swaps that queue.
 
+#![expect(clippy::disallowed_methods, reason = "keys are written here")]
+
 mod admit;
-mod readers;
 mod strong;
 mod swap_queues;
 #[cfg(test)]
 mod tests;
 mod txn;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::sync::OwnedMutexGuard;
 use uuid::Uuid;
 
 pub(in crate::ops) use admit::AdmitSites;
-pub use readers::{QuorumReader, StoreReader};
 pub(in crate::ops) use swap_queues::SwapQueues;
-pub(in crate::ops) use txn::{AnsweredTxn, WAITING_CONTENT_BYTES};
+pub(in crate::ops) use txn::{AnsweredTxn, CommittedTxn, WAITING_CONTENT_BYTES, returns_values};
 
 use super::detached::run_to_completion;
+use super::memory::BodyPermit;
 use super::waiting::CLIENT_LEFT;
-use crate::ops::{Caller, Error, Ops, Right, WriteOptions};
+use crate::ops::{Caller, Error, Ops, Right};
 use kvs_client::api::code::Code;
 use kvs_client::api::manifest::is_head;
 use kvs_cluster::quorum::QuorumError;
 use kvs_cluster::site::{Hub, SiteChange, SiteError};
 use kvs_core::model::{Key, Prefix, Receipt, Tags};
 use kvs_store::feed::Scope;
-use kvs_store::{Change, Store, Wait, Write, WriteError};
+use kvs_store::{Acknowledged, Change, Store, Wait, Write, WriteError};
+
+#[derive(Default)]
+pub(crate) struct WriteOptions {
+    /// How long to wait for the conditions to hold.
+    pub(crate) wait: Option<Duration>,
+    /// Whether to queue behind other clients that swap the key.
+    pub(crate) queue: bool,
+    /// Whether an earlier attempt may have reached some node.
+    pub(crate) is_retry: bool,
+    /// The memory of the request body, which is in use until the write is done.
+    pub(crate) body: BodyPermit,
+}
 
 /// A kind of write, whose result is a `T`. No other module can add one.
 trait Commit<T> {
@@ -75,8 +90,8 @@ impl Ops {
         write.check(caller)?;
         self.recheck(caller)?;
         let store = match &caller.author {
-            Some(author) => self.node.store.0.with_author(Arc::clone(author)),
-            None => self.node.store.0.clone(),
+            Some(author) => self.node.store.with_author(Arc::clone(author)),
+            None => self.node.store.clone(),
         };
         let store = if options.is_retry { store.for_retry() } else { store };
         let store = match caller.connection.clone() {
@@ -131,8 +146,7 @@ fn check_not_head(key: &Key, change: &Change) -> Result<(), Error> {
         return Err(Error::fixed(
             Code::Forbidden,
             "a manifest cannot be restored, copied or edited, because followers would then run \
-             files that a site may have chosen; run `kvs apply` instead. To import a manifest, use \
-             a `kvs import` newer than 0.2.0",
+             files that a site may have chosen; run `kvs apply` instead",
         ));
     }
     Ok(())
@@ -229,6 +243,24 @@ impl Commit<Result<u64, WriteError>> for DeleteAtomically {
             let _guard = self.guard;
             store.delete_range(self.prefix, self.tags, self.keys_max).await
         }
+    }
+}
+
+/// Deletes entries of logs, and moves their cursors.
+pub(in crate::ops) struct Acknowledge(pub(in crate::ops) BTreeSet<Key>);
+
+impl Commit<Result<Acknowledged, WriteError>> for Acknowledge {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        caller.check_could_write()?;
+        self.0.iter().try_for_each(|key| caller.check(key, Right::WRITE))
+    }
+
+    fn apply(
+        self,
+        on: Context<'_>,
+    ) -> impl Future<Output = Result<Acknowledged, WriteError>> + use<> {
+        let store = on.store;
+        async move { store.acknowledge(self.0).await }
     }
 }
 

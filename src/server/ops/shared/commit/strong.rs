@@ -39,7 +39,7 @@ pub(super) async fn write(
         }
         check_stop(&wait)?;
     }
-    ops.node.quorum.0.write(write, author).await
+    ops.node.quorum.write(write, author).await
 }
 
 struct WaitingWrite<'a> {
@@ -66,7 +66,7 @@ impl WaitingWrite<'_> {
             }
             check_stop(self.wait)?;
         }
-        match ops.node.quorum.0.try_write(self.write.clone(), true, self.author.cloned()).await {
+        match ops.node.quorum.try_write(self.write.clone(), true, self.author.cloned()).await {
             Err(QuorumError::Rejected(WriteError::NotYet(current))) => {
                 if is_past(&self.conditions, current.as_deref()) {
                     return Ok(Poll::Ready(None));
@@ -86,7 +86,7 @@ pub(super) async fn txn(
     author: Option<Arc<Author>>,
     wait: Option<Wait>,
 ) -> Result<TxnDone, QuorumError> {
-    let quorum = &ops.node.quorum.0;
+    let quorum = &ops.node.quorum;
     let group = txn.keys().next().and_then(Key::group).and_then(|it| Prefix::parse(it).ok());
     if let Some(wait) = wait
         && let Some(group) = group

@@ -17,7 +17,7 @@ async fn passes<T: Send + 'static>(ops: &Arc<Ops>, caller: &Caller, write: impl 
 /// Returns the kinds of write to `app/a` and `strong/app/a` that `caller` gets through.
 async fn passing(caller: &Caller) -> Vec<&'static str> {
     let ops = &rig::hub();
-    ops.store().whole().write(put("app/a", b"kept")).await.unwrap();
+    ops.store().write(put("app/a", b"kept")).await.unwrap();
     let swap = |at| expecting(put(at, b"new"), Expected::Absent);
     let delete = || vec![Operation::Write(key("app/a"), Change::Delete)];
     let compare = vec![(key("app/a"), Condition::Expect(Expected::Absent))];

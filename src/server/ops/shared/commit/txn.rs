@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{Commit, Context, StoreReader, check_not_head, strong};
+use super::{Commit, Context, check_not_head, strong};
 use crate::ops::shared::memory::{
     self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit,
 };
 use crate::ops::shared::strong::redact_keys;
-use crate::ops::txn::{CommittedTxn, returns_values};
 use crate::ops::{Caller, Error, Ops, Seen};
 use kvs_client::api::code::Code;
 use kvs_cluster::quorum::QuorumError;
@@ -44,6 +43,19 @@ impl Commit<Result<TxnDone, QuorumError>> for Txn {
 /// token names the client's earlier writes.
 pub(in crate::ops) struct AnsweredTxn(pub(in crate::ops) Txn, pub(in crate::ops) Seen);
 
+pub(crate) struct CommittedTxn {
+    /// The indexes of the compares that failed. If there are none, `success` ran.
+    pub(crate) failed: Vec<u32>,
+    /// The key and result of each operation that ran.
+    pub(crate) results: Vec<(Key, OperationResult)>,
+    pub(crate) seen: Seen,
+}
+
+pub(in crate::ops) fn returns_values(txn: &Txn) -> bool {
+    let mut operations = txn.success.iter().chain(&txn.failure);
+    operations.any(|it| matches!(it, Operation::Get(_) | Operation::Write(_, Change::Patch(_))))
+}
+
 type Answer = Result<Reserved<CommittedTxn>, Error>;
 
 impl Commit<Answer> for AnsweredTxn {
@@ -63,7 +75,7 @@ impl Commit<Answer> for AnsweredTxn {
                 Some(wait) => (runner.run_once_compares_hold(&txn, wait).await?, None),
                 None => runner.run_reserved(&txn).await?,
             };
-            if !executed_branch(&txn, &done).iter().any(|it| matches!(it, Operation::Write(..))) {
+            if !executed_branch(&txn, &done).iter().any(|it| it.change().is_some()) {
                 // There is no outcome to report, only what it has read.
                 runner.ops.recheck(&runner.caller)?;
             }
@@ -144,7 +156,7 @@ fn executed_branch<'a>(txn: &'a Txn, done: &TxnDone) -> &'a [Operation] {
 }
 
 async fn outcome(
-    store: &StoreReader,
+    store: &Store,
     txn: &Txn,
     done: TxnDone,
     earlier: Seen,
@@ -154,30 +166,43 @@ async fn outcome(
     let mut results = Vec::new();
     let mut text_bytes = WRITTEN_BYTES_MAX;
     for (operation, result) in operations.iter().zip(done.results) {
-        text_bytes += operation.key().as_str().len();
+        let key = match &result {
+            OperationResult::Appended(key, _) => key.clone(),
+            _ => operation.key().clone(),
+        };
+        text_bytes += key.as_str().len();
         text_bytes += match result {
-            OperationResult::Put(..) | OperationResult::Deleted(_) => WRITTEN_BYTES_MAX,
+            OperationResult::Put(..)
+            | OperationResult::Deleted(_)
+            | OperationResult::Appended(..) => WRITTEN_BYTES_MAX,
             _ => memory::envelope_bytes(result.content_bytes()),
         };
-        results.push((operation.key().clone(), result));
+        results.push((key, result));
     }
     let writes: Vec<_> = (operations.iter().zip(&results))
         .filter(|(operation, _)| matches!(operation, Operation::Write(..)))
         .map(|(_, (key, result))| (key.clone(), matches!(result, OperationResult::Deleted(false))))
         .collect();
+    // An entry may have been acknowledged by now, so its record would not tell.
+    let appended = results.iter().filter_map(|(_, result)| match result {
+        OperationResult::Appended(_, receipt) => Some(receipt.dot),
+        _ => None,
+    });
+    let appended: Vec<_> = appended.collect();
     // The transaction is durable, so it must not fail now.
-    let seen = store.read(move |store| token_of(store, &writes, &earlier)).await;
-    let seen = seen.unwrap_or_else(|_| Seen::all_own_writes(store));
+    let dots = store.read(move |store| dots_of(store, &writes, &earlier)).await;
+    let seen = dots
+        .map_or_else(|_| Seen::all_own_writes(store), |it| Seen::of_all([appended, it].concat()));
     Reserved::new(CommittedTxn { failed: done.failed, results, seen }, text_bytes, permit)
 }
 
 /// Names the current records of the written keys, so a retry can rebuild it even after a restart. Each
 /// key comes with whether its write was a delete that found nothing. May block.
-fn token_of(
-    store: &StoreReader,
+fn dots_of(
+    store: &Store,
     writes: &[(Key, bool)],
     earlier: &Seen,
-) -> Result<Seen, StorageError> {
+) -> Result<Vec<Dot>, StorageError> {
     // Such a delete has written nothing, and this node cannot count the copies of another node's
     // tombstone. But a client that has made the tombstone must go on seeing it.
     let own = Seen::all_own_writes(store);
@@ -186,7 +211,7 @@ fn token_of(
         let is_named = |dot: &Dot| !found_nothing || earlier.contains(*dot) || own.contains(*dot);
         dots.extend(store.dot_of(key)?.filter(is_named));
     }
-    Ok(Seen::of_all(dots))
+    Ok(dots)
 }
 
 /// Returns an upper bound on the size of the results, excluding values.
@@ -194,6 +219,7 @@ fn results_bytes_max(operations: &[Operation]) -> usize {
     let one = |operation: &Operation| match operation {
         Operation::Get(key) => REVISION_BYTES_MAX + KEY_TEXT_FACTOR * key.as_str().len(),
         Operation::Write(key, _) => WRITTEN_BYTES_MAX + KEY_TEXT_FACTOR * key.as_str().len(),
+        Operation::Append(key, _) => 2 * WRITTEN_BYTES_MAX + KEY_TEXT_FACTOR * key.as_str().len(),
     };
     operations.iter().map(one).sum()
 }

@@ -1,0 +1,82 @@
+"""Asks a member whether it has all that the sites wrote before some time."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import Literal
+from urllib.parse import quote, urlencode
+
+from .nodes import Nodes
+from .retry import Kind, Request, send
+from .value import Object
+
+WAIT_MAX = 30  # of one request
+
+
+@dataclass(frozen=True)
+class SiteBehind:
+    """The member has all of this site's writes from before `complete_until`. `unsent` is how many
+    unsent writes the site last reported. `may_have_lost` says that its disk was replaced or
+    damaged, and that nobody has accepted the loss yet.
+    """
+
+    name: str
+    state: Literal["connected", "away", "never"]
+    complete_until: datetime | None
+    unsent: int | None
+    may_have_lost: bool
+
+
+@dataclass(frozen=True)
+class Completeness:
+    """Truthy if no site is `behind`. `sites` counts the sites that may write under the prefix."""
+
+    complete: bool
+    until: datetime
+    sites: int
+    behind: Sequence[SiteBehind]
+
+    def __bool__(self) -> bool:
+        return self.complete
+
+
+async def ask_complete(
+    nodes: Nodes, prefix: str, until: datetime | str | None, wait: float
+) -> Completeness:
+    if not wait >= 0:
+        raise ValueError("wait must be at least zero")
+    if isinstance(until, datetime):
+        until = until.astimezone(timezone.utc).isoformat()
+    deadline = time.monotonic() + wait
+    while True:
+        span = min(wait, WAIT_MAX)
+        query = {"wait": f"{math.ceil(span * 1000)}ms"} if span else {}
+        if until is not None:
+            query["until"] = until
+        path = f"/complete/{quote(prefix)}?{urlencode(query)}"
+        request = Request("GET", path, Kind.READ, False, skips_queue=True)
+        request.timeout, request.retry_for = nodes.timeout + span, nodes.retry_for + span
+        found = (await send(nodes, request)).body
+        # "Now" and "2h" must not move on while this waits.
+        until, wait = found["until"], deadline - time.monotonic()
+        if found["complete"] or wait <= 0:
+            behind = [*map(_site, found["behind"])]
+            return Completeness(found["complete"], _time(found["until"]), found["sites"], behind)
+
+
+def _site(fields: Object) -> SiteBehind:
+    until = fields["complete_until"] and _time(fields["complete_until"])
+    return SiteBehind(
+        fields["name"], fields["state"], until, fields["unsent"], fields["may_have_lost"]
+    )
+
+
+def _time(text: str) -> datetime:
+    # Before Python 3.11, a fraction must have three or six digits.
+    text = re.sub(r"\.\d+", lambda fraction: fraction[0].ljust(7, "0")[:7], text)
+    return datetime.fromisoformat(text.replace("Z", "+00:00"))

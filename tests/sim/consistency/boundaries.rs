@@ -1,0 +1,133 @@
+//! The cases in which a node may lack a write although it shows a later one, or one of the same
+//! transaction.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp, Version};
+use tokio::time::Instant;
+
+use super::{Consistency, Held};
+use crate::disk::Journal;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Boundary {
+    /// Since the write was made, the node or the write's site has said that it splits a backlog.
+    Pieces,
+    /// Since a site made the write, a scope has forbidden it.
+    Forbidden,
+    /// A site no longer has its write, because another node's has won.
+    Beaten,
+    /// A disk has lost it, or its site has a clone.
+    Disk,
+}
+
+pub(super) struct Boundaries {
+    journal: Journal,
+    /// How many backlogs each node has split, and when it last did.
+    splits: BTreeMap<usize, (u64, Instant)>,
+    /// The scopes of each site, and when some node last went by each.
+    scopes: BTreeMap<usize, Vec<(SiteScope, Instant)>>,
+    /// For each site and key, the greatest version that another node's write has displaced.
+    beaten: BTreeMap<(usize, usize), Version>,
+    cloned: BTreeSet<NodeId>,
+}
+
+impl Boundaries {
+    pub(super) fn new(journal: Journal) -> Self {
+        let (splits, scopes, beaten, cloned) = Default::default();
+        Self { journal, splits, scopes, beaten, cloned }
+    }
+
+    pub(super) fn note_splits(&mut self) {
+        for (slot, count) in self.journal.splits() {
+            if self.splits.get(&slot).is_none_or(|(known, _)| *known < count) {
+                self.splits.insert(slot, (count, Instant::now()));
+            }
+        }
+    }
+}
+
+impl Consistency {
+    /// Records that a hub or the site itself goes by this scope at present.
+    pub fn note_scope(&mut self, site: usize, scope: &SiteScope) {
+        let scopes = self.boundaries.scopes.entry(site).or_default();
+        match scopes.iter_mut().find(|(known, _)| known == scope) {
+            Some((_, until)) => *until = Instant::now(),
+            None => scopes.push((scope.clone(), Instant::now())),
+        }
+    }
+
+    /// Records that a site runs on two machines.
+    pub fn note_clone(&mut self, site: NodeId) {
+        self.boundaries.cloned.insert(site);
+    }
+
+    pub(super) fn note_beaten(&mut self, site: usize, key: usize, version: Version) {
+        let beaten = self.boundaries.beaten.entry((site, key)).or_insert(version);
+        *beaten = version.max(*beaten);
+    }
+
+    /// Records that a disk was damaged or swapped. It now has these `records`, and if it is a
+    /// site's, it serves this scope.
+    pub fn disk_replaced(
+        &mut self,
+        slot: usize,
+        records: &BTreeMap<Key, Header>,
+        served: SiteScope,
+    ) {
+        self.nodes[slot].served = served;
+        let mut lost = BTreeSet::new();
+        for fate in &mut self.fates {
+            let new = records.get(&fate.key).map(|header| Held {
+                header: header.clone(),
+                write: self.ids.get(&(header.dot, header.version.uuid)).copied(),
+                dropped_before: fate.dropped,
+            });
+            let version = |held: &Option<Held>| held.as_ref().map(|held| held.header.version);
+            let (before, after) = (version(&fate.held[slot]), version(&new));
+            let was_held = |floor| after < Some(floor) && Some(floor) <= before;
+            lost.extend(fate.writes.iter().filter(|it| was_held(it.0)).map(|it| it.1));
+            fate.held[slot] = new;
+        }
+        // A site does not send again what it has forgotten, or what a hub has acknowledged.
+        let is_unsendable = |write: &usize| match self.unit_of(*write).slot {
+            origin if self.is_site(slot) => origin == slot,
+            origin => self.is_site(origin) && lost.contains(write),
+        };
+        let units = self.units_on(slot).into_iter();
+        let torn = units.flat_map(|unit| self.units[unit].writes.iter().copied());
+        let torn = torn.filter(|write| self.lacks(slot, *write, Timestamp::ZERO));
+        let excused: Vec<_> = (0..self.writes.len()).filter(is_unsendable).chain(torn).collect();
+        for write in excused {
+            self.writes[write].excuse = Some(Boundary::Disk);
+        }
+    }
+
+    /// Returns why a node may show one write although another is `missing`.
+    pub(super) fn excuse(&mut self, slot: usize, shown: usize, missing: usize) -> Option<Boundary> {
+        let (write, unit) = (&self.writes[missing], self.unit_of(missing));
+        let Boundaries { splits, beaten, cloned, .. } = &self.boundaries;
+        let has_split = |slot| splits.get(&slot).is_some_and(|(_, at)| *at >= unit.at);
+        // Once the scope is wider again, the write that was left out follows alone.
+        let is_straggler = self.writes[shown].unit == write.unit && self.is_forbidden(shown);
+        let is_beaten = beaten.get(&(unit.slot, write.key)) >= Some(&write.floor);
+        let reasons = [
+            (Boundary::Disk, cloned.contains(&write.header.origin)),
+            (Boundary::Forbidden, self.is_forbidden(missing) || is_straggler),
+            (Boundary::Beaten, is_beaten && !self.is_site(slot)),
+            (
+                Boundary::Pieces,
+                has_split(slot) || (self.is_site(unit.slot) && has_split(unit.slot)),
+            ),
+        ];
+        let reason = reasons.into_iter().find_map(|(boundary, holds)| holds.then_some(boundary));
+        self.writes[missing].excuse = write.excuse.or(reason);
+        self.writes[missing].excuse
+    }
+
+    fn is_forbidden(&self, write: usize) -> bool {
+        let (unit, key) = (self.unit_of(write), &self.fates[self.writes[write].key].key);
+        let mut scopes = self.boundaries.scopes.get(&unit.slot).into_iter().flatten();
+        scopes.any(|(scope, until)| *until >= unit.at && !scope.writes(key))
+    }
+}
