@@ -12,7 +12,7 @@ use crate::support::node::Surroundings;
 fn modes(path: &Path) -> Vec<(PathBuf, u32)> {
     assert!(path.exists(), "{} is missing", path.display());
     let with_mode = |entry: walkdir::DirEntry| {
-        let mode = entry.metadata().ok()?.permissions().mode();
+        let mode = fs::symlink_metadata(entry.path()).ok()?.permissions().mode();
         Some((entry.into_path(), mode & 0o777))
     };
     walkdir::WalkDir::new(path).into_iter().flatten().filter_map(with_mode).collect()

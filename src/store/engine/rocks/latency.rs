@@ -16,7 +16,7 @@ pub(super) struct Latency(AtomicU32);
 
 impl Latency {
     pub(super) fn record(&self, lookup: Duration) {
-        let _ = self.0.fetch_update(Relaxed, Relaxed, |score| {
+        let _ = self.0.try_update(Relaxed, Relaxed, |score| {
             if lookup < SLOW {
                 score.checked_sub(1)
             } else {

@@ -133,7 +133,7 @@ impl RateLimiter {
         let one = self.cost(1);
         let cost = self.cost(units);
         let Some(slot) = self.slot(client, now) else { return Ok(()) };
-        let taken = slot.refilled_at.fetch_update(SeqCst, SeqCst, |refilled_at| {
+        let taken = slot.refilled_at.try_update(SeqCst, SeqCst, |refilled_at| {
             let refilled_at = refilled_at.max(now);
             (refilled_at.saturating_add(one) <= now + SECOND)
                 .then(|| refilled_at.saturating_add(cost))
