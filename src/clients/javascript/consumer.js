@@ -97,7 +97,7 @@ export class Consumer {
   /** @param {AbortSignal} [signal] */
   async #flush(signal) {
     while (this.#noted.size > 0) {
-      const keys = [...this.#noted].slice(0, PAGE_MAX);
+      const keys = this.#noted.values().take(PAGE_MAX).toArray();
       const { seen } = await this.#request('POST', '/ack', JSON.stringify({ keys }), signal);
       this.#seen = seen ?? this.#seen;
       for (const key of keys) this.#noted.delete(key);

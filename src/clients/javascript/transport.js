@@ -3,7 +3,6 @@
 import http from 'node:http';
 import https from 'node:https';
 import { setTimeout as delay } from 'node:timers/promises';
-import { urlToHttpOptions } from 'node:url';
 
 import { Failure } from './error.js';
 import { isPlain, parse } from './value.js';
@@ -126,12 +125,8 @@ export class Endpoint {
   async #exchange(method, path, { data, headers, timeoutMs, signal, ref = true }) {
     if (signal?.aborted) throw this.unavailable('aborted', false);
     const isTls = this.#url.protocol === 'https:';
-    // Given a URL, Node.js 18 would ignore `path` for HTTPS.
-    const { hostname, port } = urlToHttpOptions(this.#url);
     const allHeaders = Object.entries({ authorization: this.#token.header(), ...headers });
-    const request = (isTls ? https : http).request({
-      hostname,
-      port,
+    const request = (isTls ? https : http).request(this.#url, {
       method,
       path: this.#path + path,
       headers: Object.fromEntries(allHeaders.filter(([, value]) => value)),

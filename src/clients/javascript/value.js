@@ -1,6 +1,5 @@
 // Values and their versions. JSON.stringify and JSON.parse change some values without saying so.
 
-import { randomUUID } from 'node:crypto';
 import { inspect, types } from 'node:util';
 
 const DEPTH_MAX = 128; // a node would return deeper JSON as text
@@ -56,7 +55,7 @@ export function isPlain(value) {
 
 /** @param {string} text */
 function wellFormed(text) {
-  if (/\p{Surrogate}/u.test(text)) throw new TypeError('cannot store half of a surrogate pair');
+  if (!text.isWellFormed()) throw new TypeError('cannot store half of a surrogate pair');
   return text;
 }
 
@@ -86,21 +85,14 @@ function stringify(value, depth = 0) {
  */
 export function parse(text, isExact = false) {
   if (!isExact && !/\d{17}|9\d{15}/.test(text)) return JSON.parse(text);
-  // Before Node.js 21, a reviver cannot see the text of a number.
-  const mark = randomUUID();
-  let inString = false;
-  const marked = text.replace(/\\.|"|-?\d[\d.e+-]*/gi, (token) => {
-    if (token === '"') inString = !inString;
-    if (inString || token === '"') return token;
-    if (/^-?\d+$/.test(token)) return Number.isSafeInteger(+token) ? token : `"${mark}${token}"`;
-    if (isExact && digits(token) !== digits(String(+token))) {
-      throw new TypeError(`an update would round the number ${token}; store it as a string`);
+  return JSON.parse(text, (_, value, { source = '' }) => {
+    if (typeof value !== 'number') return value;
+    if (/^-?\d+$/.test(source)) return Number.isSafeInteger(value) ? value : BigInt(source);
+    if (isExact && digits(source) !== digits(String(value))) {
+      throw new TypeError(`an update would round the number ${source}; store it as a string`);
     }
-    return token;
+    return value;
   });
-  return JSON.parse(marked, (_, value) =>
-    typeof value === 'string' && value.startsWith(mark) ? BigInt(value.slice(mark.length)) : value,
-  );
 }
 
 /** @type {(number: string) => string | undefined} the significant ones */
