@@ -34,8 +34,7 @@ prepare_ci_tools() {
     install_optional chromium-headless-shell chromium-headless-shell
     install_optional chromium chromium-headless-shell chromium chromium-browser google-chrome
     install_optional golang-go go
-    install_optional nodejs node
-    install_optional npm npm
+    prepare_node
     python3 -c 'import ensurepip' 2>/dev/null || install_optional python3-venv
     extract_optional shellcheck usr/bin/shellcheck --version
     extract_optional prometheus usr/bin/promtool --version
@@ -45,6 +44,20 @@ prepare_ci_tools() {
     prepare_pytest
     prepare_typescript
     prepare_clients
+}
+
+# Debian's Node.js is too old for the JavaScript client and ESLint.
+prepare_node() {
+    local major=26 have
+    have=$(node -p 'parseInt(process.versions.node)' 2>/dev/null) || have=0
+    if ((have >= major || !prepare_install)); then return 0; fi
+    prepare_say "installing Node.js $major"
+    if conda_create "$kvs_tools/node" "nodejs=$major" 2>/dev/null; then
+        mkdir -p "$kvs_tools/bin" && ln -sf ../node/bin/{node,npm} "$kvs_tools/bin/"
+        hash -r
+    else
+        prepare_say "continuing without Node.js $major; install it, or micromamba"
+    fi
 }
 
 # prepare_venv NAME PACKAGE...: installs Python packages into $kvs_tools, unless they are there
@@ -88,13 +101,12 @@ prepare_actionlint() {
 }
 
 # The tools that only .ci/lint needs. mypy finds the Python client's dependencies beside ruff.
-# ESLint 10 does not run on the Node 18 of Debian 12.
 prepare_linters() {
-    local dir="$kvs_tools/eslint" eslint=9.39.5
+    local dir="$kvs_tools/eslint"
     install_optional git git
     prepare_venv ruff ruff==0.17.8 "${python_client_needs[@]}"
-    prepare_npm "$dir" eslint "$eslint"
-    prepare_npm "$dir" @eslint/js "$eslint"
+    prepare_npm "$dir" eslint 10.17.0
+    prepare_npm "$dir" @eslint/js 10.0.1
     prepare_npm "$dir" globals 17.16.0
     prepare_npm "$dir" prettier 3.10.3
 }
@@ -147,19 +159,19 @@ prepare_schemathesis() { prepare_venv schemathesis schemathesis==4.32.5; }
 # axe-core checks the page's accessibility.
 prepare_pytest() {
     local dir="$kvs_tools/pytest"
-    prepare_venv pytest 'pytest>=8,<10' 'pytest-xdist>=3.6,<4' 'pytest-timeout>=2.3,<3' \
-        playwright==1.66.1 py-consul==1.8.0
-    if [[ -d $dir ]]; then prepare_npm "$dir" axe-core 4.14.1; fi
+    prepare_venv pytest pytest==9.2.0 pytest-xdist==3.9.0 pytest-timeout==2.4.0 \
+        playwright==1.66.1 py-consul==1.9.0
+    if [[ -d $dir ]]; then prepare_npm "$dir" axe-core 4.14.2; fi
 }
 
 # The clients' tests check types with mypy and tsc. They install the Python client from these wheels,
 # so that they need no network.
 prepare_clients() {
     local dir="$kvs_tools/wheels" wheels=(flit_core==4.2.0 "${python_client_needs[@]}" gunicorn==27.0.1)
-    wheels+=(fastapi==0.170.9 uvicorn==0.58.0)
+    wheels+=(fastapi==0.171.0 uvicorn==0.59.1)
     install_optional uwsgi-plugin-python3 uwsgi_python3
     prepare_venv mypy mypy==2.5.0
-    prepare_npm "$kvs_tools/node-types" @types/node 18.19.130
+    prepare_npm "$kvs_tools/node-types" @types/node 26.6.13
     # These are the oldest versions that the Python client supports.
     if [[ ! -x $kvs_tools/python3.9/bin/python ]] && ((prepare_install)); then
         conda_create "$kvs_tools/python3.9" python=3.9 aiohttp=3.12 urllib3=2 || true

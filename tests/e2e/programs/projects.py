@@ -18,7 +18,7 @@ SUFFIXES = {"python": "py", "javascript": "mjs", "go": "go"}
 # Each command succeeds if the tools are there and new enough.
 PROBES = {
     "python": f"test -e '{TOOLS}/wheels/complete'",
-    "javascript": "node -e fetch && npm --version",
+    "javascript": "node -e 'assert(parseInt(process.versions.node) >= 26)' && npm --version",
     "go": "go doc sync/atomic.Int64",
 }
 OFFLINE = {
