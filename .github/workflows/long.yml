@@ -15,7 +15,7 @@ jobs:
     outputs:
       suites: ${{ steps.list.outputs.suites }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
       - id: list
@@ -32,7 +32,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The tests create network namespaces and mount file systems. --init reaps the nodes that they kill.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     # This is the most that GitHub allows.
     timeout-minutes: 360
@@ -40,7 +40,7 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           persist-credentials: false
           # `upgrade` builds the previous release from the history.
@@ -50,14 +50,13 @@ jobs:
       # The image has Python, but not its venv module.
       - run: apt-get update && apt-get install -y --no-install-recommends python3-venv
       - if: matrix.suite == 'consul' || matrix.suite == 'sentinel'
-        uses: mamba-org/setup-micromamba@v2
+        uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - if: matrix.suite == 'clients'
-        uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with:
-          node-version: 20
+          node-version: 26
       - name: Install the tools
         run: |
           . tests/e2e/tools.sh
@@ -73,7 +72,7 @@ jobs:
           KVS_RULES_DEPTH: 6
           KVS_SIM_MINUTES: 60
       - if: failure() && matrix.suite == 'fuzz'
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: failing-fuzz-inputs
           path: target/fuzz/*/found

@@ -18,7 +18,7 @@
 # To manage it, run: docker exec CONTAINER kvs status --url unix:/var/lib/kvs/data/kvs.sock
 ARG PROGRAM=compiled
 
-FROM rust:1-bookworm AS compiled
+FROM rust:1.100-bookworm AS compiled
 WORKDIR /kvs
 COPY deploy/release/prepare.sh deploy/release/
 COPY Cargo.toml Cargo.lock ./
