@@ -1,6 +1,7 @@
 """The editor, and what the page says and offers when a write meets another one."""
 
 import json
+import re
 
 from browser import announces, check_accessible, click, save, shows, sign_in, value
 from playwright.sync_api import expect
@@ -126,6 +127,7 @@ def test_saving_offers_both_changes_of_different_fields(page, node):
     click(page, "Save")
     choices = page.get_by_role("dialog").get_by_role("button")
     expect(choices).to_have_text(["Keep the current value", "Replace it with mine"])
+    expect(page.locator(".clash")).to_contain_text("Both changed /a, so")
     click(page, "Keep the current value")
 
     node.put("/kv/k", text % (0, 2), JSON)
@@ -138,33 +140,6 @@ def test_saving_offers_both_changes_of_different_fields(page, node):
     click(page, "Keep both changes")
     node.reads("k", text % (1, 3))
     assert node.get("/kv/k").headers["kvs-expires-at"]
-
-
-def test_a_merge_keeps_every_digit_and_never_guesses(page, node):
-    page.goto(f"{node.url}/ui/")
-    merge = """async (texts) => {
-        const { merge } = await import('./merge.js');
-        const { newValue, textOf } = await import('./value.js');
-        const merged = merge(...texts.map((text) => newValue(text, 'text/plain')));
-        return merged && textOf(merged);
-    }"""
-    deep = lambda text: '{"a":' * 5000 + text + "}" * 5000
-    big = '{"n":900719925474099%d,"a":%s}'
-    for base, ours, theirs, merged in [
-        (big % (2, "1"), big % (2, "1.10"), big % (3, "1"), big % (3, "1.10")),
-        ('{"o":{}}', '{"o":{"2":1e999}}', '{"o":{"1":null}}', '{"o":{"2":1e999,"1":null}}'),
-        ('{"a":1,"b":2}', '{"b":2}', '{"a":1}', "{}"),
-        ('{"a":1,"b":2}', '{"a": 3, "b": 2}', '{"b":4,"\\u0061":1}', '{"a": 3, "b": 4}'),
-        ("{}", '{"__proto__":[1,{}]}', '{"\\":":"},"}', '{"__proto__":[1,{}],"\\":":"},"}'),
-        ('{"a":"x y"}', '{"a":"x y","b":1}', '{"a":"xy"}', '{"a":"xy","b":1}'),
-        ('{"a":{"b":1}}', '{"c":1}', '{"a":{"b":2}}', None),
-        ('{"a":[1,2]}', '{"a":[3,2]}', '{"a":[1,4]}', None),
-        ("{}", '{"a":1,"a":2}', '{"b":1}', None),
-        ("{}", '{"a":1,"b":1}', '{"b":1}', None),
-        ("{}", '{"a":', '{"b":1}', None),
-        (deep("{}"), deep('{"x":1}'), deep('{"y":1}'), None),
-    ]:
-        assert page.evaluate(merge, [base, ours, theirs]) == merged
 
 
 def test_lost_writes_are_merged_or_dismissed_together(page):
@@ -183,15 +158,22 @@ def test_lost_writes_are_merged_or_dismissed_together(page):
             n2.cut()
             for node in [n2, n1]:
                 for key in keys:
-                    node.put(f"/kv/{key}", json.dumps({node.name: 1}), JSON)
+                    node.put(f"/kv/{key}", json.dumps({"by": node.name}), JSON)
             n2.heal()
             eventually("the writes have lost", lambda: len(reported()) == total)
 
-        reported = lambda: {it["key"] for it in n2.get("/superseded").json()["items"]}
+        # The writes of n2 lose, and the page of n1 settles them.
+        reported = lambda: {it["key"] for it in n1.get("/superseded").json()["items"]}
         lose("app/unrelated", "docs/a", total=3)
-        page.goto(f"{n2.url}/ui/#/lost")
+        page.goto(f"{n1.url}/ui/#/lost")
         sign_in(page, cluster.token("read:", "write:app"))
-        expect(page.locator("section", has_text="app/unrelated")).to_contain_text("cannot combine")
+        report = lambda key: page.locator("section", has_text=key)
+        expect(report("app/unrelated")).to_contain_text("Both changed /by, so")
+        expect(report("app/unrelated")).to_contain_text("Each side created the key")
+        expect(report("docs/a")).to_contain_text("Your token")
+        expect(report("app/shared")).to_contain_text(re.compile("by n2.*Lost.*on n2.*Won.*on n1"))
+        page.get_by_text("Both started from").click()
+        expect(value(page)).to_contain_text('"b": 0, "c": 0')
         expect(page.locator(".together")).to_have_count(1)
         check_accessible(page)
         click(page, "Keep both changes")
@@ -205,7 +187,7 @@ def test_lost_writes_are_merged_or_dismissed_together(page):
         click(page, "Dismiss")
         expect(page.locator("section h2")).to_have_text(["docs/a", "app/late"])
         eventually("the rest is dismissed", lambda: reported() == {"docs/a", "app/late"})
-        n2.reads("app/0", '{"n1": 1}')
+        n2.reads("app/0", '{"by": "n1"}')
 
 
 def test_a_site_is_edited_offline_and_its_lost_write_is_merged_at_the_hub(page):

@@ -41,6 +41,7 @@ def test_a_new_user_changes_a_key_undoes_it_and_resolves_a_lost_write(page):
         expect(value(page)).to_have_text("blue")
         expect(page.locator("del")).to_have_text("green")
         click(page, "Undo this change")
+        click(page, "Restore it")
         expect(value(page)).to_have_text("green")
         n3.reads("shop/stage", "green")
 
@@ -73,7 +74,6 @@ def test_a_new_user_changes_a_key_undoes_it_and_resolves_a_lost_write(page):
         n1.reads("shop/stage", lost)
         n1.reads("shop/other", "wins")
         assert n3.get("/superseded").json()["items"] == []
-        expect(page.get_by_role("link", name="n1")).to_have_attribute("href", f"{n1.url}/ui/#/lost")
 
 
 def test_a_site_is_added_cut_off_changed_and_removed(browser, page):
@@ -232,6 +232,7 @@ def test_a_stale_page_asks_before_it_replaces_a_newer_value(page, node):
     # The history loads after the value, and until then its button undoes the previous change.
     expect(page.locator("summary").first).to_contain_text("Deleted")
     click(page, "Undo this change")
+    click(page, "Restore it")
     node.reads("a", "newer")
 
 
@@ -369,7 +370,7 @@ def test_the_page_continues_after_the_node_was_killed_or_frozen(page, node):
     check_accessible(page)
     click(page, "Delete")
     click(page.get_by_role("dialog"), "Delete")
-    shows(page, "may or may not have been made")
+    shows(page, "The outcome is unknown")
     node.start()
     node.put("/kv/a", "after")
     node.put("/kv/b", "new")

@@ -6,9 +6,7 @@ import { currentToken, fetchAs, signIn } from './session.js';
 const RETRY_MS = 1000;
 /** The pause after the node has asked for fewer requests. */
 const BACK_OFF_MS = 5000;
-const READ_SILENCE_MS = 15_000;
-/** A watch has a heartbeat every 3 s, so this much silence means a dead connection. */
-const WATCH_SILENCE_MS = 20_000;
+const SILENCE_MS = 15_000;
 /** Of a browser's six connections, this leaves one for the watch and one for the status. */
 const REQUESTS_AT_ONCE = 4;
 export const PAGE_ITEMS_MAX = 1000;
@@ -16,11 +14,16 @@ const NOT_A_KEY = ['key_not_found', 'bad_key', 'key_too_long'];
 
 /** An error from the node, or `unreachable` if there was no response. */
 export class Problem extends Error {
-  /** @param {{code: string, detail: string, status?: number}} problem */
-  constructor({ code, detail, status }) {
+  /** @param {{code: string, detail: string, status?: number, fields?: string[]}} problem */
+  constructor({ code, detail, status, fields }) {
     super(sentence(detail));
     this.code = code;
+    this.fields = fields;
     this.isTemporary = [429, 502, 503, 504, undefined].includes(status);
+    /** Whether a write may have been made nevertheless. A proxy's 503 can follow a first attempt. */
+    this.leavesDoubt =
+      ['outcome_unknown', 'internal'].includes(code) ||
+      (code === 'unreachable' && (status ?? 500) >= 500);
   }
 }
 
@@ -71,20 +74,16 @@ export function path(route, key, query = {}) {
 export async function request(target, options = {}) {
   // A connection that has died in silence would hold a view up for minutes.
   const silence = new AbortController();
-  const timer = options.method ? undefined : setTimeout(() => silence.abort(), READ_SILENCE_MS);
+  const timer = setTimeout(() => silence.abort(), options.silenceMs ?? SILENCE_MS);
   const signal = AbortSignal.any([silence.signal, options.signal].filter((it) => it != null));
   const token = currentToken();
   const response = await fetchAs(target, { ...options, signal })
     .finally(() => clearTimeout(timer))
     .catch(() => {
       options.signal?.throwIfAborted();
-      const doubt = options.method ? ', so the change may or may not have been made' : '';
-      throw new Problem({
-        code: 'unreachable',
-        detail: `the node is not responding${doubt}`,
-      });
+      throw new Problem({ code: 'unreachable', detail: 'the node is not responding' });
     });
-  if (response.ok) return response;
+  if (response.ok || response.status === 304) return response;
   // A proxy in front of the node sends errors of its own.
   const foreign = {
     code: 'unreachable',
@@ -221,49 +220,6 @@ export function reloader(signal, load, onError) {
     }
     isRunning = false;
   };
-}
-
-/**
- * Calls `onChange(kind, key)` for each change of the key `prefix` or of one under it, and
- * `onChange('reset')` whenever changes may have been missed. Browsers open only six connections to
- * a host, so a hidden tab gives its own up.
- * @param {string} prefix
- * @param {AbortSignal} signal
- * @param {OnChange} onChange
- */
-export async function watch(prefix, signal, onChange) {
-  await pause(0);
-  while (!signal.aborted) {
-    const connection = new AbortController();
-    const close = () => connection.abort();
-    signal.addEventListener('abort', close, { signal: connection.signal });
-    document.addEventListener('visibilitychange', close, { signal: connection.signal });
-    let failure;
-    let silence = setTimeout(close, WATCH_SILENCE_MS);
-    try {
-      const response = await request(path('watch', prefix, { values: false }), {
-        signal: connection.signal,
-      });
-      // Reading again is cheaper than replaying everything that happened in the meantime.
-      onChange('reset');
-      let kind = '';
-      for await (const batch of lines(response)) {
-        clearTimeout(silence);
-        silence = setTimeout(close, WATCH_SILENCE_MS);
-        for (const line of batch) {
-          if (line.startsWith('event: ')) kind = line.slice(7);
-          if (line.startsWith('data: ')) onChange(kind, JSON.parse(line.slice(6)).key);
-        }
-      }
-    } catch (error) {
-      failure = asProblem(error);
-    }
-    clearTimeout(silence);
-    close();
-    await pauseAfter(failure, RETRY_MS);
-    // A node that has no room for another watch can still be asked.
-    if (failure?.code === 'overloaded' && !signal.aborted) onChange('reset');
-  }
 }
 
 /**

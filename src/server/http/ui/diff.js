@@ -15,7 +15,13 @@ const TAGS = /** @type {const} */ ({ same: 'span', old: 'del', new: 'ins' });
 
 /** @typedef {{kind: 'same' | 'old' | 'new', text: string}} Line */
 /** @typedef {Line | {kind: 'gap', lines: number}} Row */
-/** @typedef {{title: string, value: Value | Stored | null, action?: Content}} Side */
+/**
+ * @typedef {object} Side
+ * @property {string} title
+ * @property {Value | Stored | null} value
+ * @property {Api.Write | null} [by] The write, which for a delete is all that names its node.
+ * @property {Content} [action]
+ */
 
 /** @param {Value | null} value */
 function comparable(value) {
@@ -170,7 +176,8 @@ export function difference(before, after) {
 export function sideBySide(left, right) {
   const rows = folded(compare(comparable(left.value), comparable(right.value)));
   /** @param {Side} side @param {'old' | 'new'} otherKind */
-  const side = ({ title, value, action }, otherKind) => {
+  const side = ({ title, value, by, action }, otherKind) => {
+    const written = value && 'origin' in value ? value : by;
     /** @type {Element} */
     let content = remark('No value: the key is deleted.');
     if (value?.bytes && value.size > 0)
@@ -180,7 +187,9 @@ export function sideBySide(left, right) {
       );
     else if (value)
       content = remark(
-        value.size === 0 ? 'The value is empty.' : 'The value is too large to show.',
+        value.size === 0
+          ? 'The value is empty.'
+          : 'The value is too large to show, or is no longer stored.',
       );
     return h(
       'div',
@@ -189,15 +198,14 @@ export function sideBySide(left, right) {
       h(
         'p',
         { class: 'muted' },
-        value &&
-          'origin' in value && [
-            'Written ',
-            time(value.timestamp),
-            ' on ',
-            name(nodeName(value.origin)),
-            ' · ',
-          ],
-        value && [name(value.type), ' · ', size(value.size)],
+        written && [
+          value ? 'Written ' : 'Deleted ',
+          time(written.timestamp),
+          ' on ',
+          name(nodeName(written.origin)),
+          value && ' · ',
+        ],
+        value?.type && [name(value.type), ' · ', size(value.size)],
         value?.expiresAt && [' · expiry ', time(value.expiresAt)],
       ),
       content,
@@ -208,21 +216,4 @@ export function sideBySide(left, right) {
     h('div', { class: 'sides' }, side(left, 'new'), side(right, 'old')),
     caveat(left.value, right.value),
   ];
-}
-
-/**
- * Shows the `merged` value of two changes, compared with the `base` that both started from.
- * @param {Value | null} base
- * @param {Value} merged
- * @param {Content} [action]
- */
-export function together(base, merged, action) {
-  return h(
-    'div',
-    { class: 'side together' },
-    h('h3', {}, 'Both changes'),
-    h('p', { class: 'muted' }, 'They touch different fields, so you can keep both.'),
-    difference(base, merged),
-    h('div', {}, action),
-  );
 }

@@ -4,6 +4,7 @@ import { badge, button, field, h, notice, show, whileBusy } from './dom.js';
 import { name, size, time } from './format.js';
 import { keyHref, trail } from './links.js';
 import { may, refusal } from './session.js';
+import { swapKey } from './swap.js';
 import {
   BINARY,
   TEXT,
@@ -16,7 +17,7 @@ import {
   textOf,
   typeFor,
 } from './value.js';
-import { reportWrite, swap } from './write.js';
+import { reportWrite } from './write.js';
 
 /** Far above the default of `limits.value_bytes_max`, but small enough to hold in a tab. */
 const FILE_BYTES_MAX = 256 << 20;
@@ -169,7 +170,7 @@ function newForm(id, key, value) {
         control.toggleAttribute('readonly', isLocked),
       );
     lock(true);
-    if (!(await swap(target, value, next, ttl.value.trim() || null).finally(() => lock(false))))
+    if (!(await swapKey(target, value, next, ttl.value.trim() || null).finally(() => lock(false))))
       return;
     reportWrite(target, value ? 'Saved.' : 'Created.');
     leave(target);

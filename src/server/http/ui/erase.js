@@ -4,9 +4,10 @@ import { forEachItem, getJson, path, request, unless } from './api.js';
 import { ask, h } from './dom.js';
 import { count, name, number } from './format.js';
 import { keyHref } from './links.js';
+import { confirmDrift } from './managed.js';
 import { may } from './session.js';
 import { isStrong } from './value.js';
-import { confirmDrift, reportWrite, writeIf } from './write.js';
+import { reportWrite, write, writeKey } from './write.js';
 
 const EXAMPLES = 5;
 
@@ -49,13 +50,10 @@ async function atOnce(prefix) {
   const listed = await request(target);
   if (!(await confirmDelete(prefix, await listed.json()))) return null;
   // A proxy that compresses makes the tag weak, and a node with a full disk may send none.
-  const tag = listed.headers.get('etag')?.replace(/^W\//, '');
-  let response =
-    tag &&
-    (await unless(
-      ['precondition_failed', 'too_many_operations'],
-      request(target, { method: 'DELETE', headers: { 'if-match': tag } }),
-    ));
+  const tag = listed.headers.get('etag')?.split('"')[1];
+  /** @param {string} [expected] */
+  const erase = (expected) => write({ method: 'DELETE', target, expected, takesUuid: false });
+  let response = tag ? await unless(['too_many_operations'], erase(tag)) : null;
   if (!response) {
     const body = h(
       'p',
@@ -72,9 +70,9 @@ async function atOnce(prefix) {
       }))
     )
       return null;
-    response = await request(target, { method: 'DELETE' });
+    response = await erase();
   }
-  return (await response.json()).deleted;
+  return (await response?.json())?.deleted ?? 0;
 }
 
 /**
@@ -92,8 +90,8 @@ async function keyByKey(prefix) {
   if (!(await confirmDelete(prefix, { items }))) return null;
   let deleted = 0;
   let why = 'The rest had changed in the meantime.';
-  await forEachItem(items, async ({ key, uuid }) => {
-    if (await writeIf(key, uuid, null)) deleted++;
+  await forEachItem(items, async (item) => {
+    if (await writeKey(item.key, item, null)) deleted++;
   }).catch((error) => (why = error.message));
   if (deleted < items.length)
     throw new Error(`Deleted ${number(deleted)} of ${count(items.length, 'key')}. ${why}`);

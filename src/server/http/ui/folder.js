@@ -11,8 +11,9 @@ import { keyHref, trail } from './links.js';
 import { rolloutHref } from './rollout.js';
 import { covers, may, roots } from './session.js';
 import { isCutOff, learnNames, nodeName, status } from './status.js';
+import { swapKey } from './swap.js';
 import { isStrong, newValue, readValue, textOf, typeFor } from './value.js';
-import { reportWrite, swap } from './write.js';
+import { reportWrite } from './write.js';
 
 const PAGE_ROWS = 50;
 const SHORT_BYTES_MAX = 200;
@@ -227,7 +228,7 @@ class Row {
     const save = async () => {
       const next = newValue(input.value + ending, typeFor(key, value.type));
       input.readOnly = true;
-      if (await swap(key, value, next, value.expiresAt && 'keep')) {
+      if (await swapKey(key, value, next, value.expiresAt && 'keep')) {
         reportWrite(key, 'Saved.');
         // The old value must not come back until the table next loads.
         this.#value = null;

@@ -6,8 +6,9 @@ import { badge, button, card, h, show } from './dom.js';
 import { name, size, time } from './format.js';
 import { may } from './session.js';
 import { nodeName } from './status.js';
-import { fromEnvelope, isWhollyLoaded, parseExactly, readWhole } from './value.js';
-import { reportWrite, restore } from './write.js';
+import { restore } from './swap.js';
+import { fromEnvelope, parseExactly, readWhole } from './value.js';
+import { reportWrite } from './write.js';
 
 /** @type {Record<string, [Tone, string]>} */
 const OUTCOMES = {
@@ -23,28 +24,6 @@ async function readHistory(key, signal) {
     request(path('history', key, { exact: true }), { signal }),
   );
   return response ? parseExactly(await response.text()).revisions : [];
-}
-
-/**
- * Returns the latest value that two writes both descend from, or `null` if this node cannot trace
- * it. With a guess, a merge could undo a change without showing it.
- * @param {Api.Envelope} one
- * @param {Api.Envelope} other
- * @param {AbortSignal} signal
- */
-export async function commonAncestor(one, other, signal) {
-  const revisions = new Map((await readHistory(one.key, signal)).map((it) => [it.uuid, it]));
-  const [ours, theirs] = [one, other].map(({ parent }) => {
-    /** @type {Set<string>} */
-    const line = new Set();
-    // Clients can choose uuids, so the parents may form a loop.
-    for (let uuid = parent; uuid && !line.has(uuid); uuid = revisions.get(uuid)?.parent ?? null)
-      line.add(uuid);
-    return line;
-  });
-  const common = [...ours].find((uuid) => theirs.has(uuid));
-  const value = common && fromEnvelope(revisions.get(common));
-  return value && isWhollyLoaded(value) ? readWhole(one.key, value, signal) : null;
 }
 
 /**

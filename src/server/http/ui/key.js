@@ -8,8 +8,9 @@ import { historyCard } from './history.js';
 import { keyHref, trail } from './links.js';
 import { may } from './session.js';
 import { learnNames, nodeName, status } from './status.js';
+import { swapKey } from './swap.js';
 import { forms, isStrong, readValue, readWhole, showValue } from './value.js';
-import { reportWrite, swap } from './write.js';
+import { reportWrite } from './write.js';
 
 const FORM_LABELS = { json: 'JSON', text: 'Text', image: 'Image', hex: 'Hex' };
 /** How long the voters have to answer before the page shows this node's copy of a strong key. */
@@ -181,5 +182,5 @@ async function download(key, value) {
 async function remove(key, value) {
   const body = h('p', {}, name(key), ' will be deleted on every node.');
   if (!(await ask({ title: 'Delete this key?', body, yes: 'Delete', danger: true }))) return;
-  if (await swap(key, value, null)) reportWrite(key, 'Deleted.');
+  if (await swapKey(key, value, null)) reportWrite(key, 'Deleted.');
 }

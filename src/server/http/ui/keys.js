@@ -1,12 +1,12 @@
 // The Keys view: a tree or search results on one side, and a key or a folder on the other.
 
-import { watch } from './api.js';
 import { h, renewer, show } from './dom.js';
 import { editor } from './editor.js';
 import { folderPane } from './folder.js';
 import { visible } from './format.js';
 import { keyPane } from './key.js';
 import { keyHref } from './links.js';
+import { watch } from './live.js';
 import { search } from './search.js';
 import { covers, roots, writablePrefix } from './session.js';
 import { Tree } from './tree.js';

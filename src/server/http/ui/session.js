@@ -102,6 +102,7 @@ export const refusal = (key) =>
 
 export const may = {
   seeCluster: () => Boolean(token) || scopes.includes('admin'),
+  merge: () => Boolean(token) || scopes.includes('admin'),
   seeMetrics: () => scopes.includes('admin') || scopes.includes('metrics'),
   manageSites: () => scopes.includes('admin') && !site,
   /** @param {string} path */

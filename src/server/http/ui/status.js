@@ -85,7 +85,7 @@ export function isCutOff() {
  */
 const isSiteId = (id) => id[14] === '8';
 /** @type {Map<string, string | null>} */
-const siteNames = new Map();
+const names = new Map();
 /** @type {Promise<Api.Routes['sites']> | null} */
 let listing = null;
 
@@ -96,13 +96,18 @@ let listing = null;
 export async function learnNames(ids) {
   const unknown = ids
     .filter((id) => id !== undefined)
-    .filter((id) => isSiteId(id) && !siteNames.has(id));
+    .filter((id) => isSiteId(id) && !names.has(id));
   if (unknown.length === 0 || !may.manageSites()) return;
   // The rows of a folder ask at the same time.
   listing ??= getJson('/sites').finally(() => (listing = null));
   const { sites } = await listing.catch(() => ({ sites: [] }));
-  for (const id of unknown) siteNames.set(id, null);
-  for (const site of sites) siteNames.set(site.id, site.name);
+  for (const id of unknown) names.set(id, null);
+  for (const site of sites) names.set(site.id, site.name);
+}
+
+/** @param {string | undefined} id @param {string | undefined} name */
+export function rememberName(id, name) {
+  if (id && name) names.set(id, name);
 }
 
 /**
@@ -112,7 +117,7 @@ export async function learnNames(ids) {
 export function nodeName(id) {
   return (
     status.cluster?.members.find((member) => member.id === id)?.name ??
-    siteNames.get(id) ??
+    names.get(id) ??
     `${isSiteId(id) ? 'site' : 'node'} …${id.slice(-8)}`
   );
 }

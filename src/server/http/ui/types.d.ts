@@ -12,7 +12,23 @@ type Address = { path: string; query: URLSearchParams };
 type Follow = (address: Address) => void;
 /** Receives a watch's events. A `reset` has no key. */
 type OnChange = (kind: string, key?: string) => void;
-type RequestOptions = Omit<RequestInit, 'headers'> & { headers?: Record<string, string> };
+type RequestOptions = Omit<RequestInit, 'headers'> & {
+    headers?: Record<string, string>;
+    /** How long to wait for the response to begin. */
+    silenceMs?: number;
+};
+
+/** A request that changes something. */
+interface Change {
+    method: 'PUT' | 'POST' | 'DELETE';
+    target: string;
+    /** The version that the user saw, or `null` for none. Absent if `target` or `body` names it. */
+    expected?: string | null;
+    type?: string;
+    body?: Bytes;
+    /** `false` for the one route that refuses a uuid, which deletes a prefix. */
+    takesUuid?: boolean;
+}
 
 type Bytes = Uint8Array<ArrayBuffer>;
 type Form = 'json' | 'text' | 'image' | 'hex';
@@ -24,8 +40,11 @@ interface Value {
     expiresAt?: string | null;
 }
 
-interface Stored extends Value {
+interface Versioned extends Value {
     uuid: string;
+}
+
+interface Stored extends Versioned {
     timestamp: number;
     origin: string;
 }
@@ -112,7 +131,12 @@ declare namespace Api {
         causal: 'concurrent' | 'unknown' | 'let_go';
         at: string;
         txn?: string;
+        /** `null` if each side created the key, and absent if it is unknown. */
+        base?: Envelope | null;
         site?: string;
+        member?: string;
+        lost_by?: string;
+        won_by?: string;
         unverified?: boolean;
     }
 

@@ -20,17 +20,26 @@ const DEFAULT_TYPE = /^(text\/plain|application\/(octet-stream|x-www-form-urlenc
 /** @param {string} key */
 export const isStrong = (key) => key.startsWith('strong/');
 
+/** @param {Bytes | null | undefined} one @param {Bytes | null | undefined} other */
+export const isSameBytes = (one, other) =>
+  one?.length === other?.length && !one?.some((byte, index) => byte !== other?.[index]);
+
 /**
- * Reads the beginning of a key's value, or returns `null` if it has none.
+ * Reads the beginning of a key's value, or returns `null` if it has none. A value that is `known`
+ * is not sent again.
  * @param {string} key
- * @param {{signal?: AbortSignal, consistency?: 'local', bytesMax?: number}} options
+ * @param {{signal?: AbortSignal, consistency?: 'local', bytesMax?: number, known?: Stored | null}} options
  */
-export function readValue(key, { signal, consistency, bytesMax = LOADED_BYTES_MAX } = {}) {
+export function readValue(key, { signal, consistency, bytesMax = LOADED_BYTES_MAX, known } = {}) {
   const read = async () => {
     const target = path('kv', key, { consistency });
-    const headers = { range: `bytes=0-${bytesMax - 1}` };
+    const headers = {
+      range: `bytes=0-${bytesMax - 1}`,
+      ...(known && { 'if-none-match': `"${known.uuid}"` }),
+    };
     // An empty value has no range.
     const part = await unless(['range_not_satisfiable'], request(target, { headers, signal }));
+    if (known && part?.status === 304) return known;
     return fromResponse(part ?? (await request(target, { signal })));
   };
   return unless(['key_not_found'], read());

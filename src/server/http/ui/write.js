@@ -1,16 +1,107 @@
-// Every write of the page is a swap, so it can never replace a value that the user has not seen.
+// The one function through which the page changes anything.
 
-import { hasKey, path, request, unless } from './api.js';
-import { sideBySide, together } from './diff.js';
-import { ask, h, toast } from './dom.js';
-import { name, now, time } from './format.js';
-import { merge } from './merge.js';
-import { may } from './session.js';
+import { asProblem, path, request } from './api.js';
+import { toast } from './dom.js';
+import { now } from './format.js';
 import { isCutOff, status } from './status.js';
-import { isStrong, readValue } from './value.js';
+import { isSameBytes, isStrong } from './value.js';
 
 /** How long a node may take to notice that its links are dead. */
 const NOTICING_MS = 30_000;
+/** How long a write may go unanswered, plus the time for its body on a slow link. */
+const ANSWER_MS = 30_000;
+const SLOW_BYTES_PER_MS = 16;
+/** The voters forget a uuid after this long. The same request is then taken for a new wish. */
+const RETRYING_MS = 600_000;
+/** The refusals which mean that the expected version is not the current one. */
+const CONFLICTS = ['precondition_failed', 'key_not_found', 'site_exists', 'site_not_found'];
+
+/**
+ * The last write to each path, if its outcome is unknown.
+ * @type {Map<string, {uuid: string, head: string, body?: Bytes, at: number}>}
+ */
+const inDoubt = new Map();
+
+/** A version 7 uuid, by the node's clock, because the voters refuse one from another time. */
+function newUuid() {
+  const random = crypto.getRandomValues(new Uint8Array(19));
+  const digits = Array.from(random, (byte) => (byte % 16).toString(16)).join('');
+  const time = Math.floor(now()).toString(16).padStart(12, '0');
+  const hex = `${time}7${digits.slice(0, 3)}${'89ab'[random[3] % 4]}${digits.slice(4)}`;
+  return hex.replace(/(.{8})(.{4})(.{4})(.{4})/, '$1-$2-$3-$4-');
+}
+
+/**
+ * Sends a change. There are three outcomes:
+ *
+ * - It was made. This resolves to the response.
+ * - It was not made. This resolves to `null` if the version is no longer the `expected` one, and
+ *   otherwise fails with the node's reason.
+ * - Nobody knows. This fails, and says so. The same call can then be repeated: it gets the same
+ *   uuid, so the node does not make the change twice.
+ * @param {Change} change
+ */
+export async function write({ method, target, expected, type, body, takesUuid = true }) {
+  const [place] = target.split('?');
+  const head = JSON.stringify([method, target, expected, type]);
+  const last = inDoubt.get(place);
+  const isRetry =
+    last?.head === head && isSameBytes(last.body, body) && Date.now() < last.at + RETRYING_MS;
+  const attempt = isRetry ? last : { uuid: newUuid(), head, body, at: Date.now() };
+  inDoubt.delete(place);
+  const headers = {
+    ...(type && { 'content-type': type }),
+    ...(expected && { 'if-match': `"${expected}"` }),
+    ...(expected === null && { 'if-none-match': '*' }),
+    ...(takesUuid && { 'idempotency-key': attempt.uuid }),
+    ...(takesUuid && isRetry && { 'kvs-retry': 'true' }),
+  };
+  const silenceMs = ANSWER_MS + (body?.length ?? 0) / SLOW_BYTES_PER_MS;
+  try {
+    return await request(target, { method, headers, body, silenceMs });
+  } catch (error) {
+    const problem = asProblem(error);
+    if (problem.code === 'already_stored') return new Response('{}');
+    if (CONFLICTS.includes(problem.code)) return null;
+    // That a retry was turned away says nothing about the attempt before it.
+    if (!problem.leavesDoubt && !(isRetry && problem.isTemporary)) throw problem;
+    inDoubt.set(place, attempt);
+    throw new Error(
+      `The outcome is unknown. ${problem.message} It is safe to try again: the change will not be made twice.`,
+      { cause: error },
+    );
+  }
+}
+
+/**
+ * Whether this version was made by a write whose answer never came.
+ * @param {string | undefined} uuid
+ */
+export const wasInDoubt = (uuid) => [...inDoubt.values()].some((it) => it.uuid === uuid);
+
+/**
+ * Stores or deletes a key if it has the `expected` version, or none. Resolves to whether it did.
+ * @param {string} key
+ * @param {{uuid: string} | null} expected
+ * @param {Value | null} value
+ * @param {string | null} [ttl]
+ */
+export async function writeKey(key, expected, value, ttl) {
+  const response = await write({
+    method: value ? 'PUT' : 'DELETE',
+    target: path('kv', key, { ttl: value && ttl }),
+    expected: expected?.uuid ?? null,
+    type: value?.type,
+    body: value?.bytes ?? undefined,
+  });
+  return Boolean(response);
+}
+
+/** @param {object} fields */
+export const jsonBody = (fields) => ({
+  type: 'application/json',
+  body: new TextEncoder().encode(JSON.stringify(fields)),
+});
 
 /**
  * Reports that a write to a key or folder is `done`, and warns if only this node has it.
@@ -31,121 +122,4 @@ export function reportWrite(key, done) {
     toast('This node is cut off, so your last change may not have been sent yet.', 'warn');
   };
   status.addEventListener('change', recheck, { signal: settled.signal });
-}
-
-/**
- * Warns if `kvs apply` manages a key, or a folder that ends with `/`. Resolves to whether to go on.
- * @param {string} key
- */
-export async function confirmDrift(key) {
-  if (isStrong(key)) return true;
-  for (let end = key.lastIndexOf('/'); end > 0; end = key.lastIndexOf('/', end - 1)) {
-    const folder = key.slice(0, end + 1);
-    const head = `${folder}.kvs-manifest/head`;
-    if (!may.read(head) || !(await unless(['out_of_scope'], hasKey(head)))) continue;
-    const body = [
-      h('p', {}, 'Sites that follow ', name(folder), ' will not run a change that you make here.'),
-      h(
-        'p',
-        {},
-        'It can hold up the rollout, and the next apply undoes it. Change the files instead.',
-      ),
-    ];
-    const title = 'This folder is managed by kvs apply';
-    return Boolean(await ask({ title, body, yes: 'Change it anyway', danger: true }));
-  }
-  return true;
-}
-
-/**
- * Stores `value` under `key`, or deletes the key if it is `null`. `seen` is the value that the user
- * started from, or `null` for none. If the key has changed, it shows both and asks. Resolves to
- * whether it wrote.
- * @param {string} key
- * @param {Stored | null} seen
- * @param {Value | null} value
- * @param {string | null} [ttl]
- */
-export async function swap(key, seen, value, ttl) {
-  if (!(await confirmDrift(key))) return false;
-  let isWritten = await writeIf(key, seen?.uuid, value, ttl);
-  while (!isWritten) {
-    if (!may.read(key)) throw new Error('This key already exists, and your token cannot read it.');
-    const current = await readValue(key);
-    if (!current && !value) return true;
-    if (ttl === 'keep' && !current?.expiresAt) {
-      throw new Error(
-        'This key has changed, and no longer has an expiry to keep. Choose another lifetime.',
-      );
-    }
-    const merged = merge(seen, value, current);
-    const choice = await askAboutConflict(key, { seen, value, current, merged });
-    if (!choice) return false;
-    // An expiry that the other change added is a part of that change.
-    const addedTtl = current?.expiresAt && !seen?.expiresAt ? 'keep' : null;
-    isWritten =
-      choice === 'better'
-        ? await writeIf(key, current?.uuid, merged, ttl ?? addedTtl)
-        : await writeIf(key, current?.uuid, value, ttl);
-  }
-  return true;
-}
-
-/**
- * Writes or deletes a key if it has the `expected` version, or none. Resolves to whether it did.
- * @param {string} key
- * @param {string | undefined} expected
- * @param {Value | null} value
- * @param {string | null} [ttl]
- */
-export async function writeIf(key, expected, value, ttl) {
-  const headers = { [expected ? 'if-match' : 'if-none-match']: expected ? `"${expected}"` : '*' };
-  if (value) headers['content-type'] = value.type;
-  const options = { method: value ? 'PUT' : 'DELETE', headers, body: value?.bytes };
-  const sent = request(path('kv', key, { ttl: value && ttl }), options);
-  return Boolean(await unless(['precondition_failed', 'key_not_found'], sent));
-}
-
-/**
- * @param {string} key
- * @param {Record<'seen' | 'value' | 'current' | 'merged', Value | null>} values
- */
-function askAboutConflict(key, { seen, value, current, merged }) {
-  const news = seen ? ' is not what it was when you last saw it.' : ' already has a value.';
-  return ask({
-    title: seen ? 'This key has changed' : 'This key already exists',
-    body: [
-      h('p', {}, name(key), news, ' Nothing has been written yet.'),
-      merged && together(seen, merged),
-      sideBySide(
-        { title: 'Current value', value: current },
-        { title: seen ? 'Your change' : 'Your value', value },
-      ),
-    ],
-    no: 'Keep the current value',
-    yes: value ? 'Replace it with mine' : 'Delete it anyway',
-    better: merged && 'Keep both changes',
-    danger: true,
-  });
-}
-
-/**
- * Writes an earlier value again, with its expiry. Resolves to whether it wrote.
- * @param {string} key
- * @param {Stored | null} seen
- * @param {Value | null} value
- */
-export async function restore(key, seen, value) {
-  const leftMs = value?.expiresAt ? Date.parse(value.expiresAt) - now() : 0;
-  if (value?.expiresAt && leftMs <= 0) {
-    const body = h(
-      'p',
-      {},
-      'It expired ',
-      time(value.expiresAt),
-      '. If you restore it, it will never expire.',
-    );
-    if (!(await ask({ title: 'Restore an expired value?', body, yes: 'Restore it' }))) return false;
-  }
-  return swap(key, seen, value, leftMs > 0 ? `${Math.ceil(leftMs)}ms` : null);
 }
