@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::model::json::DEPTH_MAX;
+use crate::model::json::{DEPTH_MAX, pointer_segment};
 use crate::model::{Invalid, shown};
 
 /// An error shows this many segments of a pointer.
@@ -27,7 +27,7 @@ struct Segments(Vec<String>);
 
 impl From<Segments> for Pointer {
     fn from(Segments(segments): Segments) -> Self {
-        Self(segments.iter().flat_map(|segment| ["/".to_owned(), escape(segment)]).collect())
+        Self(segments.iter().flat_map(|name| ["/".to_owned(), pointer_segment(name)]).collect())
     }
 }
 
@@ -72,10 +72,6 @@ impl Pointer {
     }
 }
 
-fn escape(segment: &str) -> String {
-    segment.replace('~', "~0").replace('/', "~1")
-}
-
 fn unescape(segment: &str) -> Cow<'_, str> {
     if segment.contains('~') {
         segment.replace("~1", "/").replace("~0", "~").into()
@@ -91,7 +87,7 @@ impl fmt::Display for Pointer {
         for segment in segments.iter().take(SHOWN_MAX) {
             let start = shown(segment);
             let cut = if start.len() < segment.len() { "..." } else { "" };
-            write!(f, "/{}{cut}", escape(&start))?;
+            write!(f, "/{}{cut}", pointer_segment(&start))?;
         }
         f.write_str(if segments.len() > SHOWN_MAX { "/..." } else { "" })
     }

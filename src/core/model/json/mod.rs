@@ -1,4 +1,4 @@
-//! Strict JSON validation and exact comparison.
+//! Strict JSON validation, exact comparison and the three-way merge.
 //!
 //! `serde_json` checks the syntax. A second pass rejects duplicate members and excessive nesting.
 //! Numbers are compared as exact decimals, because rounding could let a compare-and-swap succeed on
@@ -8,6 +8,8 @@
 //! `serde_json::Value` mistakes certain objects for numbers. Comparison takes linear time unless
 //! two objects list their members in different orders and have to be sorted.
 
+mod merge;
+
 use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
@@ -16,6 +18,8 @@ use bytes::Bytes;
 use serde::de::Error as _;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
+
+pub use merge::{Conflict, merge_three_way};
 
 /// Arrays and objects of at least this size are indexed so they can be skipped without a scan.
 const LONG_BYTES_MIN: usize = 256;
@@ -263,8 +267,11 @@ impl<'a> Cursor<'a> {
         self.text.get(position.start as usize..position.end as usize).unwrap_or_default()
     }
 
+    /// Repeated names stay in their order, because it decides which value a reader gets.
     fn sort(&self, names: &mut [Range<u32>]) {
-        names.sort_unstable_by(|a, b| compare_names(self.slice(a), self.slice(b)));
+        names.sort_unstable_by(|a, b| {
+            compare_names(self.slice(a), self.slice(b)).then(a.start.cmp(&b.start))
+        });
     }
 
     /// Rejects duplicate member names.
@@ -319,6 +326,11 @@ impl<'a> Members<'a> {
         let mut cursor = Cursor { text, at: at + 1 };
         let sorted = cursor.members(long);
         Self { cursor, long, is_taken: vec![false; sorted.len()], sorted }
+    }
+
+    fn repeats_a_name(&self) -> bool {
+        let name = |position| self.cursor.slice(position);
+        self.sorted.array_windows().any(|[a, b]| compare_names(name(a), name(b)).is_eq())
     }
 
     /// Finds the value of the member with this quoted `name`, unless it has been taken before.
@@ -425,6 +437,11 @@ pub(super) fn decoded(quoted: &str) -> Cow<'_, str> {
 
 fn unquoted(quoted: &str) -> &str {
     quoted.strip_prefix('"').and_then(|inner| inner.strip_suffix('"')).unwrap_or(quoted)
+}
+
+/// Escapes a member name for a JSON pointer (RFC 6901).
+pub(super) fn pointer_segment(name: &str) -> String {
+    name.replace('~', "~0").replace('/', "~1")
 }
 
 /// Like [`decoded`], but only reads as far as the caller does.
