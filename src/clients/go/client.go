@@ -57,6 +57,16 @@ func (c *Client) Get(ctx context.Context, key string, into any) error {
 	return found.decode(into)
 }
 
+// GetAt is like Get, but reads the value that key had at an earlier time. It fails with
+// "past_unknown" if the node cannot tell that value. Strong keys have no past.
+func (c *Client) GetAt(ctx context.Context, key string, at time.Time, into any) error {
+	found, err := c.readWith(ctx, key, "&at="+timeText(at), 0)
+	if err != nil {
+		return err
+	}
+	return found.decode(into)
+}
+
 // Read reads the value of key into the variable that into points to, and returns its version and
 // its expiry. If the key does not exist, it returns the zero Entry and no error. It otherwise
 // decodes and fails like Get.
@@ -94,6 +104,20 @@ func (c *Client) Put(ctx context.Context, key string, value any, ttl time.Durati
 func (c *Client) Delete(ctx context.Context, key string) error {
 	_, err := c.write(ctx, key, c.request("DELETE", "kv", key, write))
 	return ignoring("key_not_found", err)
+}
+
+// DeletePrefix deletes the keys under prefix. It returns how many there were, without those of an
+// attempt whose response was lost. It is not atomic: after an error, some keys may be deleted.
+//
+// DeletePrefix fails with "bad_request" if prefix is empty, and with "strong_prefix" if it is under
+// strong/. Client lists the other errors.
+func (c *Client) DeletePrefix(ctx context.Context, prefix string) (int, error) {
+	r := request{method: "DELETE", path: "/scan/" + quote(prefix), kind: write, hasNoUUID: true}
+	r.seen = c.seen.under(prefix)
+	var erased struct{ Deleted int }
+	got, err := c.nodes.send(ctx, r, &erased)
+	c.seen.remember(got, prefix)
+	return erased.Deleted, err
 }
 
 // DeleteIf deletes key if it has the expected version, as in CAS. A version mismatch is reported in
@@ -149,7 +173,7 @@ func Update[T any](
 	for backoff := backoffMin; ; backoff, retryFor = shorter(2*backoff, backoffMax), 0 {
 		var value T
 		lifetime := duration(ttl)
-		old, err := c.readWithin(ctx, key, retryFor)
+		old, err := c.readWith(ctx, key, "", retryFor)
 		if err == nil {
 			lifetime, err = "keep", old.decodeExactly(&value)
 		}
@@ -274,19 +298,28 @@ func (c *Client) List(ctx context.Context, prefix string) (map[string][]byte, er
 }
 
 // ListWith is like List, but returns the keys in order, each with its version and its expiry. It
-// fails if options.Limit is negative, and with "bad_request" if options.Quorum is set for a prefix
-// outside strong/.
+// fails if options.Limit is negative, with "bad_request" if options.Quorum is set for a prefix
+// outside strong/, and with "past_unknown" if the node cannot tell every key's value at options.At.
 func (c *Client) ListWith(ctx context.Context, prefix string, options ListOptions) ([]Item, error) {
 	if options.Limit < 0 {
 		return nil, errors.New("the limit cannot be negative")
 	}
-	r, consistency := request{method: "GET", seen: c.seen.under(prefix)}, "local"
+	r := request{method: "GET", seen: c.seen.under(prefix)}
+	path := "/scan/" + quote(prefix) + "?values=true"
 	if options.Quorum || (isStrong(prefix+"/") && !options.Local) {
-		r.isStrong, consistency = true, "quorum"
+		r.isStrong, path = true, path+"&consistency=quorum"
+	} else if options.At.IsZero() {
+		path += "&consistency=local"
 	}
-	path := "/scan/" + quote(prefix) + "?values=true&consistency=" + consistency
+	if !options.At.IsZero() {
+		path += "&at=" + timeText(options.At)
+	}
 	var all []Item
-	for after, limit := "", or(options.Limit, math.MaxInt); ; {
+	var start string
+	if options.AfterKey != "" {
+		start = "&after_key=" + url.QueryEscape(options.AfterKey)
+	}
+	for limit := or(options.Limit, math.MaxInt); ; {
 		var page struct {
 			Items []envelope
 			Next  string
@@ -295,16 +328,17 @@ func (c *Client) ListWith(ctx context.Context, prefix string, options ListOption
 		if size > 1000 {
 			size = 1000
 		}
-		r.path = fmt.Sprintf("%s&limit=%d&after=%s", path, size, url.QueryEscape(after))
+		r.path = fmt.Sprintf("%s&limit=%d%s", path, size, start)
 		if _, err := c.nodes.send(ctx, r, &page); err != nil {
 			return nil, err
 		}
 		for _, item := range page.Items {
 			all = append(all, Item{item.Key, item.bytes(), Entry{item.Version, item.ExpiresAt}})
 		}
-		if after = page.Next; after == "" || len(all) >= limit {
+		if page.Next == "" || len(all) >= limit {
 			return all, nil
 		}
+		start = "&after=" + url.QueryEscape(page.Next)
 	}
 }
 
@@ -364,14 +398,14 @@ func (c *Client) request(method, route, key string, kind kind) request {
 }
 
 func (c *Client) read(ctx context.Context, key string) (envelope, error) {
-	return c.readWithin(ctx, key, 0)
+	return c.readWith(ctx, key, "", 0)
 }
 
-func (c *Client) readWithin(
-	ctx context.Context, key string, retryFor time.Duration,
+func (c *Client) readWith(
+	ctx context.Context, key, query string, retryFor time.Duration,
 ) (found envelope, err error) {
 	r := c.request("GET", "kv", key, read)
-	r.path, r.retryFor = r.path+"?format=envelope", retryFor
+	r.path, r.retryFor = r.path+"?format=envelope"+query, retryFor
 	_, err = c.nodes.send(ctx, r, &found)
 	return found, err
 }
@@ -385,13 +419,17 @@ func (c *Client) write(ctx context.Context, key string, r request) (written Vers
 func (c *Client) swap(
 	ctx context.Context, key string, expected Version, change object, query string,
 ) (Version, error) {
+	r := c.request("POST", "cas", key, write)
+	r.path, r.body = r.path+query, swapBody(expected, change)
+	return c.write(ctx, key, r)
+}
+
+func swapBody(expected Version, change object) body {
 	if change["expected"] = expected; expected == (Version{}) {
 		change["expected"] = object{"absent": true}
 	}
-	r := c.request("POST", "cas", key, write)
-	r.path += query
-	r.body, _ = asJSON(change) // strings and numbers cannot fail
-	return c.write(ctx, key, r)
+	content, _ := asJSON(change) // strings and numbers cannot fail
+	return content
 }
 
 func (c *Client) trySwap(ctx context.Context, key string, expected Version, change object) (Swap, error) {

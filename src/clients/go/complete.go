@@ -48,7 +48,7 @@ func (c *Client) Complete(
 			query.Set("wait", duration(longer(span, time.Millisecond)))
 		}
 		if !until.IsZero() {
-			query.Set("until", until.UTC().Format(time.RFC3339Nano))
+			query.Set("until", timeText(until))
 		}
 		r.path = "/complete/" + quote(prefix) + "?" + query.Encode()
 		var found Completeness

@@ -1,6 +1,9 @@
 package kvs
 
-import "errors"
+import (
+	"errors"
+	"time"
+)
 
 // Error is a failed call. Code is the node's error code, or one of these:
 //
@@ -9,9 +12,16 @@ import "errors"
 //   - "update_timeout": earlier updates of the key have taken too long, and nothing was written.
 //   - "lock_timeout": a lock could not be taken in time.
 //   - "lock_lost": a lock was taken away, or could not be renewed in time.
+//   - "not_mergeable": a value in a conflict is unknown, deleted or not JSON.
 type Error struct {
 	Code   string
 	Detail string
+	// With "past_unknown", Earliest is how far back the node can answer, and Keys has up to 100 keys
+	// whose history is too short.
+	Earliest time.Time
+	Keys     []string
+	// With "merge_conflict", Fields has up to 100 JSON pointers to what both sides have changed.
+	Fields []string
 
 	current   envelope // the key's value, if a condition failed
 	freshUUID string   // replaces a uuid that was dated by a wrong clock

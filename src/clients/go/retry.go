@@ -27,6 +27,7 @@ type request struct {
 	kind              kind
 	isStrong          bool
 	skipsQueue        bool
+	hasNoUUID         bool // although it is a write
 	body              body
 	condition         string        // the name of a header that says "*"
 	seen              seenTokens    // the writes that the node must have
@@ -41,7 +42,7 @@ func (r request) isSettledBy(code string) bool {
 		// The voters give every attempt the same one of these answers.
 		return r.isStrong
 	}
-	return code == "key_not_found"
+	return code == "key_not_found" || code == "report_not_found"
 }
 
 type reply struct {
@@ -74,7 +75,7 @@ func (n *nodes) send(ctx context.Context, r request, into any) (reply, error) {
 		}
 		// Neither of these may grow stale in the queue.
 		if isFirst {
-			if node = n.current(r.isStrong); r.kind != read {
+			if node = n.current(r.isStrong); r.kind != read && !r.hasNoUUID {
 				uuid = uuid7()
 			}
 		}

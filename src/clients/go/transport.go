@@ -182,6 +182,8 @@ func (e endpoint) rejection(response *http.Response, body []byte) *Error {
 	status := response.StatusCode
 	var problem struct {
 		Code, Detail string
+		Earliest     time.Time
+		Keys, Fields []string
 		Current      envelope
 		FreshUUID    string `json:"fresh_uuid"`
 	}
@@ -193,6 +195,9 @@ func (e endpoint) rejection(response *http.Response, body []byte) *Error {
 	return &Error{
 		Code:      problem.Code,
 		Detail:    problem.Detail,
+		Earliest:  problem.Earliest,
+		Keys:      problem.Keys,
+		Fields:    problem.Fields,
 		current:   problem.Current,
 		freshUUID: problem.FreshUUID,
 		seen:      response.Header.Get("Kvs-Seen"),

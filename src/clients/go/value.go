@@ -37,6 +37,10 @@ type ListOptions struct {
 	Local bool
 	// Quorum insists on asking the voters, even with Local. The prefix must be under strong/.
 	Quorum bool
+	// AfterKey returns only the keys after this one, such as the last key of an earlier call.
+	AfterKey string
+	// At returns the keys and values of that time, as in GetAt, unless it is zero.
+	At time.Time
 }
 
 // Revision is one write in a key's history.
@@ -207,5 +211,7 @@ func duration(span time.Duration) string {
 	}
 	return fmt.Sprintf("%dms", span.Milliseconds())
 }
+
+func timeText(at time.Time) string { return at.UTC().Format(time.RFC3339Nano) }
 
 func isStrong(key string) bool { return strings.HasPrefix(key, "strong/") }

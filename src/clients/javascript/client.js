@@ -7,6 +7,8 @@ import { Lock } from './lock.js';
 import { Mirror } from './mirror.js';
 import { Nodes } from './nodes.js';
 import { checked } from './options.js';
+import { markInexact, readReports } from './reports.js';
+import { Resolution, dismiss, merge } from './resolve.js';
 import { send } from './retry.js';
 import { quote, sleep } from './transport.js';
 import { Turns } from './turns.js';
@@ -21,6 +23,8 @@ import {
   isStrong,
   json,
   patchOf,
+  refuseInexact,
+  timeText,
   versionOf,
 } from './value.js';
 import { startWatch } from './watch.js';
@@ -29,6 +33,11 @@ import { startWatch } from './watch.js';
 /** @import { Request } from './retry.js' */
 
 const [BACKOFF_MS_MIN, BACKOFF_MS_MAX] = [10, 500];
+/** @type {(keyof import('./index.js').ListOptions)[]} */
+const LIST_OPTIONS = ['versions', 'limit', 'local', 'quorum', 'afterKey', 'at', 'signal'];
+
+/** @param {Date | string} [at] */
+const atQuery = (at) => (at === undefined ? '' : `&at=${encodeURIComponent(timeText(at))}`);
 
 /** @implements {Api} */
 export class Client {
@@ -43,7 +52,9 @@ export class Client {
 
   /** @type {Api['get']} */
   async get(key, options) {
-    return (await this.read(key, options))?.value;
+    const { at, signal } = checked(options, 'at', 'signal');
+    const found = await this.#read(key, signal, {}, atQuery(at));
+    return found && decode(found);
   }
 
   /** @type {Api['read']} */
@@ -65,6 +76,14 @@ export class Client {
   async delete(key, options) {
     const { signal } = checked(options, 'signal');
     await ifFound(this.#write(key, this.#request('DELETE', 'kv', key, 'write', signal)));
+  }
+
+  /** @type {Api['deletePrefix']} */
+  async deletePrefix(prefix, options) {
+    const { signal } = checked(options, 'signal');
+    const request = this.#request('DELETE', 'scan', prefix, 'write', signal);
+    const seen = this.#nodes.seen.under(prefix);
+    return (await this.#sendWrite(prefix, { ...request, seen, needsUuid: false })).deleted;
   }
 
   /** @type {Api['deleteIf']} */
@@ -90,7 +109,7 @@ export class Client {
       for (let conflicts = 0; ; conflicts++) {
         // The wait for the turn counts towards the time of the first request.
         const leftMs = conflicts ? retryForMs : deadline - performance.now();
-        const old = await this.#read(key, signal, { isExact: true, retryForMs: leftMs });
+        const old = await this.#read(key, signal, { onInexact: refuseInexact, retryForMs: leftMs });
         const value = await this.#turns.run(turn, () => change(old && decode(old)));
         const fields = fieldsOf(encode(value, old), old ? 'keep' : duration(ttl));
         try {
@@ -154,21 +173,22 @@ export class Client {
 
   /** @type {Api['list']} */
   async list(prefix, options) {
-    const set = checked(options, 'versions', 'limit', 'local', 'quorum', 'signal');
-    const { versions, limit = Infinity, local, quorum, signal } = set;
+    const set = checked(options, ...LIST_OPTIONS);
+    const { versions, limit = Infinity, local, quorum, afterKey, at, signal } = set;
     if (limit < 1) throw new TypeError('limit must be at least 1');
     const asksVoters = quorum || (isStrong(`${prefix}/`) && !local);
     const where = { seen: this.#nodes.seen.under(prefix), isStrong: asksVoters };
     const values = new Map();
-    for (let after = ''; after !== undefined && values.size < limit; ) {
+    for (let start = afterKey ? `&after_key=${quote(afterKey)}` : ''; ; ) {
       const request = { ...this.#request('GET', 'scan', prefix, 'read', signal), ...where };
-      request.path += `?values=true&consistency=${asksVoters ? 'quorum' : 'local'}`;
-      request.path += `&limit=${Math.min(limit - values.size, 1000)}&after=${quote(after)}`;
+      request.path += `?values=true${atQuery(at)}`;
+      if (asksVoters || !at) request.path += `&consistency=${asksVoters ? 'quorum' : 'local'}`;
+      request.path += `&limit=${Math.min(limit - values.size, 1000)}${start}`;
       const page = (await send(this.#nodes, request)).body;
       for (const item of page.items) values.set(item.key, versions ? entryOf(item) : decode(item));
-      after = page.next;
+      if (page.next === undefined || values.size >= limit) return values;
+      start = `&after=${quote(page.next)}`;
     }
-    return values;
   }
 
   /** @type {Api['txn']} */
@@ -195,6 +215,38 @@ export class Client {
   /** @type {Api['complete']} */
   async complete(prefix, options) {
     return askComplete(this.#nodes, prefix, checked(options, 'until', 'wait', 'signal'));
+  }
+
+  /** @type {Api['reports']} */
+  async reports(prefix, options) {
+    return readReports(this.#nodes, prefix, checked(options, 'follow', 'signal'));
+  }
+
+  /** @type {Api['dismiss']} */
+  async dismiss(report, options) {
+    return dismiss(this.#nodes, report, checked(options, 'signal').signal);
+  }
+
+  /** @type {Api['merge']} */
+  async merge(base, ours, theirs, options) {
+    return merge(this.#nodes, { base, ours, theirs }, checked(options, 'signal').signal);
+  }
+
+  /** @type {Api['resolve']} */
+  async resolve(prefix, decide, options) {
+    if (typeof decide !== 'function') throw new TypeError('pass a function before the options');
+    let count = 0;
+    for await (const report of await this.reports(prefix, options)) {
+      if (await this.resolveReport(report, decide, { signal: options?.signal })) count++;
+    }
+    return count;
+  }
+
+  /** @type {Api['resolveReport']} */
+  async resolveReport(report, decide, options) {
+    const { signal } = checked(options, 'signal');
+    const read = () => this.#read(report.key, signal, { onInexact: markInexact });
+    return new Resolution(this.#nodes, report, read, signal).run(decide);
   }
 
   /** @type {Api['waitForCopies']} */
@@ -262,9 +314,9 @@ export class Client {
    * @param {AbortSignal} [signal]
    * @param {Partial<Request>} [how]
    */
-  async #read(key, signal, how) {
+  async #read(key, signal, how, query = '') {
     const request = { ...this.#request('GET', 'kv', key, 'read', signal), ...how };
-    request.path += '?format=envelope';
+    request.path += `?format=envelope${query}`;
     return (await ifFound(send(this.#nodes, request)))?.body;
   }
 

@@ -1,9 +1,8 @@
 // Asks a member whether it has all that the sites wrote before some time.
 
-import { types } from 'node:util';
-
 import { send } from './retry.js';
 import { quote } from './transport.js';
+import { timeText } from './value.js';
 
 const WAIT_MS_MAX = 30_000; // of one request
 
@@ -15,7 +14,7 @@ const WAIT_MS_MAX = 30_000; // of one request
  */
 export async function askComplete(nodes, prefix, { until, wait = 0, signal }) {
   if (wait < 0) throw new TypeError('wait must be at least zero');
-  let time = types.isDate(until) ? until.toISOString() : until;
+  let time = until && timeText(until);
   let leftMs = wait * 1000;
   const deadline = performance.now() + leftMs;
   for (;;) {

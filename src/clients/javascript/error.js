@@ -1,6 +1,13 @@
 // Why a call has failed.
 
 export class KvsError extends Error {
+  /** @type {Date | undefined} */
+  earliest;
+  /** @type {string[]} */
+  keys = [];
+  /** @type {string[]} */
+  fields = [];
+
   /**
    * @param {string} code
    * @param {string} detail

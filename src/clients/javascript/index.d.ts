@@ -42,7 +42,15 @@ export interface IncrementOptions extends WriteOptions {
   by?: number | bigint;
 }
 
-export interface ListOptions extends CallOptions {
+export interface GetOptions extends CallOptions {
+  /**
+   * Reads the state at this time: a Date, a time in RFC 3339, or a duration ago such as `'2h'`.
+   * Strong keys have no past.
+   */
+  at?: Date | string;
+}
+
+export interface ListOptions extends GetOptions {
   /** Returns an `Entry` for each key, as `read` does. */
   versions?: boolean;
   /** Returns only so many keys. */
@@ -51,6 +59,8 @@ export interface ListOptions extends CallOptions {
   local?: boolean;
   /** Insists on asking the voters, even with `local`. The prefix must be under `strong/`. */
   quorum?: boolean;
+  /** Returns only the keys after this one, such as the last key of an earlier call. */
+  afterKey?: string;
 }
 
 export interface WatchOptions extends CallOptions {
@@ -78,6 +88,11 @@ export interface CompleteOptions extends CallOptions {
   until?: Date | string;
   /** How many seconds to wait for the sites that are behind. The default is 0. */
   wait?: number;
+}
+
+export interface ReportOptions extends CallOptions {
+  /** Goes on with new reports until the signal aborts, and waits through outages. */
+  follow?: boolean;
 }
 
 export interface LockOptions {
@@ -198,6 +213,44 @@ export interface Completeness {
   behind: SiteBehind[];
 }
 
+/** In a conflict, stands for a key that does not exist. `null` is JSON's null. */
+export const ABSENT: unique symbol;
+/** In a conflict, stands for a value that is not known. */
+export const UNKNOWN: unique symbol;
+
+/**
+ * The report of a write that lost. Each of its three values is `ABSENT` if the key did not exist or
+ * was deleted. It is `UNKNOWN` if the report does not have it, or if it has a fraction that a
+ * JavaScript number would round.
+ */
+export interface Report {
+  key: string;
+  /** The lost write's version. */
+  version: Version;
+  /** The last value that both sides had. */
+  base: any;
+  lost: any;
+  winner: any;
+  causal: 'concurrent' | 'unknown' | 'let_go';
+  /** When the `site` or the `member` made the report. */
+  at: Date;
+  site?: string;
+  member?: string;
+  /** The node that accepted the lost write, if its name is known. */
+  lostBy?: string;
+  /** The node that accepted the winning write, if its name is known. */
+  wonBy?: string;
+  /** Whether the report may be forged. If so, do not store its values. */
+  unverified: boolean;
+}
+
+/**
+ * Returns the value that resolves a conflict, or a promise of it. Return `ABSENT` to delete the
+ * key, or `UNKNOWN` to leave the report alone. Each argument is `ABSENT` if the key did not exist,
+ * and `base` may be `UNKNOWN`.
+ */
+export type Decide = (base: any, lost: any, current: any) => unknown;
+
 export interface Change {
   /**
    * `ready` says that the puts so far were all the current values. `reset` says to forget all
@@ -263,8 +316,15 @@ export class KvsError extends Error {
    * - `update_timeout`: earlier updates of the key have taken too long, and nothing was written.
    * - `lock_timeout`: a lock could not be taken in time.
    * - `lock_lost`: a lock was taken away, or could not be renewed in time.
+   * - `not_mergeable`: a value in a conflict is unknown, deleted or not JSON.
    */
   code: string;
+  /** With `past_unknown`, how far back the node can answer. */
+  earliest?: Date;
+  /** With `past_unknown`, up to 100 keys whose history is too short. */
+  keys: string[];
+  /** With `merge_conflict`, up to 100 JSON pointers to what both sides have changed. */
+  fields: string[];
 }
 
 /**
@@ -300,9 +360,9 @@ export class Client {
    * Returns the value of `key`, or `undefined` if it has none. Text is returned as a string, JSON
    * is parsed, and any other value is a Uint8Array.
    *
-   * @throws {KvsError} The errors that {@link Client} lists.
+   * @throws {KvsError} `past_unknown` if the node cannot tell the value at `options.at`.
    */
-  get(key: string, options?: CallOptions): Promise<any>;
+  get(key: string, options?: GetOptions): Promise<any>;
 
   /**
    * Returns the value of `key` with its version and its expiry, or `undefined` if it has none.
@@ -328,6 +388,15 @@ export class Client {
    * @throws {KvsError} `outcome_unknown` if the key may have been deleted.
    */
   delete(key: string, options?: CallOptions): Promise<void>;
+
+  /**
+   * Deletes the keys under `prefix`. Returns how many there were, without those of an attempt whose
+   * response was lost. This is not atomic: after an error, some of the keys may be deleted.
+   *
+   * @throws {KvsError} `bad_request` if the prefix is empty, or `strong_prefix` if it is under
+   *   `strong/`.
+   */
+  deletePrefix(prefix: string, options?: CallOptions): Promise<number>;
 
   /**
    * Deletes `key` if it is as `expected`. A mismatch is reported in the result, not as an error.
@@ -407,7 +476,8 @@ export class Client {
    * `strong/`, it asks the voters, and includes every write that was acknowledged before the call.
    *
    * @throws {TypeError} If `options.limit` is less than 1.
-   * @throws {KvsError} `bad_request` if `options.quorum` is set for a prefix outside `strong/`.
+   * @throws {KvsError} `bad_request` if `options.quorum` is set for a prefix outside `strong/`,
+   *   or `past_unknown` if the node cannot tell every key's value at `options.at`.
    */
   list(prefix: string, options?: ListOptions): Promise<Map<string, any>>;
 
@@ -467,6 +537,49 @@ export class Client {
    * @throws {KvsError} `feature_disabled` if the node is a site.
    */
   complete(prefix: string, options?: CompleteOptions): Promise<Completeness>;
+
+  /**
+   * Yields the reports of lost writes under `prefix`. A report can come again after a restart or a
+   * failover.
+   *
+   * @throws {KvsError} The loop throws the errors that {@link Client} lists.
+   */
+  reports(prefix: string, options?: ReportOptions): Promise<AsyncGenerator<Report, void>>;
+
+  /**
+   * Removes a report, and leaves its key as it is. Returns whether the report was there.
+   *
+   * @throws {KvsError} The errors that {@link Client} lists.
+   */
+  dismiss(report: Report, options?: CallOptions): Promise<boolean>;
+
+  /**
+   * Returns the JSON value `ours` with the changes that `theirs` has made to `base`. Pass `ABSENT`
+   * as the base if each side created its value.
+   *
+   * @throws {KvsError} `merge_conflict` if both have changed a field, or `not_mergeable` if a value
+   *   is `UNKNOWN` or a Uint8Array, or if only one side is `ABSENT`.
+   */
+  merge(base: unknown, ours: unknown, theirs: unknown, options?: CallOptions): Promise<any>;
+
+  /**
+   * Calls `resolveReport` for each of the `reports`, and returns how many it has resolved.
+   *
+   * @throws The errors of those two calls.
+   */
+  resolve(prefix: string, decide: Decide, options?: ReportOptions): Promise<number>;
+
+  /**
+   * Stores `decide(base, lost, current)` and dismisses the report, in one commit. `decide` runs
+   * again if another write comes first. An existing key keeps its expiry. A missing key gets the
+   * lost write's TTL. Returns whether this call has resolved the report.
+   *
+   * The report stays, with a warning, if `decide` throws an error of `merge`, or if a value is too
+   * large, or the lost or current one is unknown. `unverified` and `let_go` reports are skipped.
+   *
+   * @throws The errors of `put`, and anything else that `decide` throws.
+   */
+  resolveReport(report: Report, decide: Decide, options?: CallOptions): Promise<boolean>;
 
   /**
    * Yields the current values of `prefix` and the keys under it, then `ready`, and then each

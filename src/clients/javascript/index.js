@@ -2,3 +2,4 @@
 
 export { Client } from './client.js';
 export { KvsError } from './error.js';
+export { ABSENT, UNKNOWN } from './reports.js';

@@ -21,6 +21,8 @@ const TYPES = {
   versions: ['boolean'],
   local: ['boolean'],
   quorum: ['boolean'],
+  afterKey: ['string'],
+  at: ['string', 'object'],
   changesOnly: ['boolean'],
   wait: ['number'],
   gapWait: ['number'],

@@ -11,6 +11,8 @@ export const PAUSE_MS = 100;
 export const UPLOAD_BYTES_PER_MS = 10;
 // The voters give every attempt of a strong write the same one of these answers.
 const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
+// After one of these answers, no earlier attempt had an effect that is still wanted.
+const GONE = ['key_not_found', 'report_not_found'];
 
 /**
  * @typedef {object} Request
@@ -22,7 +24,9 @@ const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
  * @property {import('./value.js').Body} [body]
  * @property {import('./seen.js').SeenToken[]} [seen] The writes that the node must have.
  * @property {Record<string, string>} [headers]
- * @property {boolean} [isExact]
+ * @property {import('./value.js').OnInexact} [onInexact]
+ * @property {boolean} [isAnyJson]
+ * @property {boolean} [needsUuid] Whether a write gets a uuid, which is the default.
  * @property {boolean} [skipsQueue]
  * @property {number} [timeoutMs] Replaces the client's setting.
  * @property {number} [retryForMs] Replaces the client's setting.
@@ -38,7 +42,7 @@ const FINAL = ['precondition_failed', 'patch_failed', 'not_json'];
  * @returns {Promise<{ body?: any, seen?: string, node: number, inDoubt: boolean }>}
  */
 export async function send(nodes, request) {
-  const { kind, isStrong, signal, retryForMs = nodes.retryForMs } = request;
+  const { kind, isStrong, needsUuid = true, signal, retryForMs = nodes.retryForMs } = request;
   signal?.throwIfAborted();
   let began = performance.now();
   let uuid = '';
@@ -57,7 +61,7 @@ export async function send(nodes, request) {
     try {
       // Neither of these may grow stale in the queue.
       if (isFirst) node = isStrong ? nodes.strong : nodes.local;
-      if (isFirst && kind !== 'read') uuid = uuid7();
+      if (isFirst && kind !== 'read' && needsUuid) uuid = uuid7();
       const reply = await attempt(nodes, node, request, uuid, inDoubt);
       lane?.report();
       return { ...reply, node, inDoubt };
@@ -88,7 +92,7 @@ export async function send(nodes, request) {
     }
     if (isOver || !(await sleep(PAUSE_MS, request))) break;
   }
-  const isSettled = error.code === 'key_not_found' || (isStrong && FINAL.includes(error.code));
+  const isSettled = GONE.includes(error.code) || (isStrong && FINAL.includes(error.code));
   if (inDoubt && !isSettled) {
     throw new KvsError('outcome_unknown', `the write may have taken effect (${error.message})`);
   }
@@ -104,7 +108,7 @@ export async function send(nodes, request) {
  * @param {boolean} inDoubt
  */
 async function attempt(nodes, node, request, uuid, inDoubt) {
-  const { body, seen = [], isExact, signal, ref, timeoutMs = nodes.timeoutMs } = request;
+  const { body, seen = [], signal, ref, timeoutMs = nodes.timeoutMs } = request;
   const uploadMs = Buffer.byteLength(body?.data ?? '') / UPLOAD_BYTES_PER_MS;
   if (uploadMs > timeoutMs) {
     // A frozen node would otherwise look like a slow upload.
@@ -122,7 +126,8 @@ async function attempt(nodes, node, request, uuid, inDoubt) {
       'kvs-seen': seenHeader(seen),
     },
     timeoutMs: timeoutMs + uploadMs,
-    isExact,
+    onInexact: request.onInexact,
+    isAnyJson: request.isAnyJson,
     signal,
     ref,
   });

@@ -24,7 +24,8 @@ const TEMPORARY = [408, 429, 502, 503, 504];
  * @property {number} timeoutMs
  * @property {string | Uint8Array} [data]
  * @property {Record<string, string | undefined>} [headers] Empty ones are left out.
- * @property {boolean} [isExact] Whether to refuse a response that has to be rounded.
+ * @property {import('./value.js').OnInexact} [onInexact]
+ * @property {boolean} [isAnyJson] Whether the response may be something else than an object.
  */
 
 /** One node. `fetch` is not used, because it cannot be given a CA. */
@@ -57,8 +58,8 @@ export class Endpoint {
   async fetch(method, path, message) {
     const { pieces, seen } = await this.send(method, path, message);
     try {
-      const body = parse(await this.#readAll(pieces), message.isExact);
-      if (!isPlain(body)) throw this.#fromProxy(200);
+      const body = parse(await this.#readAll(pieces), message.onInexact);
+      if (!message.isAnyJson && !isPlain(body)) throw this.#fromProxy(200);
       return { body, seen };
     } catch (cause) {
       throw cause instanceof SyntaxError ? this.unavailable(cause.message, true) : cause;
@@ -226,6 +227,9 @@ export class Endpoint {
     if (!problem?.code) return this.#fromProxy(status);
     return Object.assign(new Failure(problem.code, problem.detail), {
       current: problem.current,
+      earliest: problem.earliest && new Date(problem.earliest),
+      keys: problem.keys ?? [],
+      fields: problem.fields ?? [],
       freshUuid: problem.fresh_uuid,
       status,
       isTemporary: TEMPORARY.includes(status),

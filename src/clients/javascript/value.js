@@ -6,6 +6,7 @@ const DEPTH_MAX = 128; // a node would return deeper JSON as text
 
 /** @typedef {{ data: string | Uint8Array, type: string }} Body */
 /** @typedef {Record<string, any>} Fields */
+/** @typedef {(source: string) => number} OnInexact */
 
 /**
  * A value keeps the content type of `old` if it fits.
@@ -81,18 +82,20 @@ function stringify(value, depth = 0) {
 /**
  * Parses JSON, with a bigint for each integer that a number cannot hold.
  * @param {string} text
- * @param {boolean} isExact Whether to refuse any other number that would be rounded.
+ * @param {OnInexact} [onInexact] Replaces any other number that would be rounded.
  */
-export function parse(text, isExact = false) {
-  if (!isExact && !/\d{17}|9\d{15}/.test(text)) return JSON.parse(text);
+export function parse(text, onInexact) {
+  if (!onInexact && !/\d{17}|9\d{15}/.test(text)) return JSON.parse(text);
   return JSON.parse(text, (_, value, { source = '' }) => {
     if (typeof value !== 'number') return value;
     if (/^-?\d+$/.test(source)) return Number.isSafeInteger(value) ? value : BigInt(source);
-    if (isExact && digits(source) !== digits(String(value))) {
-      throw new TypeError(`an update would round the number ${source}; store it as a string`);
-    }
-    return value;
+    return onInexact && digits(source) !== digits(String(value)) ? onInexact(source) : value;
   });
+}
+
+/** @type {OnInexact} */
+export function refuseInexact(source) {
+  throw new TypeError(`an update would round the number ${source}; store it as a string`);
 }
 
 /** @type {(number: string) => string | undefined} the significant ones */
@@ -130,6 +133,9 @@ export const versionOf = ({ uuid, timestamp }) => ({ uuid, timestamp });
 export function duration(seconds) {
   return seconds === undefined ? undefined : `${Math.round(seconds * 1000)}ms`;
 }
+
+/** @type {(time: Date | string) => string} */
+export const timeText = (time) => (types.isDate(time) ? time.toISOString() : time);
 
 /** @type {(key: string) => boolean} */
 export const isStrong = (key) => key.startsWith('strong/');

@@ -10,10 +10,13 @@ from .consumer import AsyncConsumer, Consumer, Gap, LogEntry
 from .error import Error
 from .lock import Lock
 from .mirror import Mirror
+from .reports import ABSENT, UNKNOWN, Report
 from .value import Entry, Revision, Swap, Version
 from .watch import Change, Watch
 
 __all__ = [
+    "ABSENT",
+    "UNKNOWN",
     "AsyncClient",
     "AsyncConsumer",
     "AsyncWatch",
@@ -27,6 +30,7 @@ __all__ = [
     "Lock",
     "LogEntry",
     "Mirror",
+    "Report",
     "Revision",
     "SiteBehind",
     "Swap",

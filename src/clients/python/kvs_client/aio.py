@@ -16,12 +16,23 @@ from .lock import Lock
 from .mirror import Mirror
 from .nodes import Nodes
 from .options import File, Token, parse_urls, tls_context
+from .reports import Report, ReportReader
+from .resolve import resolve_all, resolve_one
 from .update import Update
 from .watch import Change, Reader
 
 _T = TypeVar("_T")
 
 CHANGES_MAX = 16  # how far a watch reads ahead, once it is ready
+
+
+def _awaitable(function: Callable[..., Awaitable[_T] | _T]) -> Callable[..., Awaitable[_T]]:
+    async def apply(*arguments: Any) -> _T:
+        result: Any = function(*arguments)
+        value: _T = await result if inspect.isawaitable(result) else result
+        return value
+
+    return apply
 
 
 class AsyncClient(Calls):
@@ -60,13 +71,7 @@ class AsyncClient(Calls):
         ttl: float | None = None,
     ) -> _T:
         """Like `Client.update`. `change` runs in the calling task, and may be an `async` function."""
-
-        async def apply(old: Any) -> _T:
-            changed: Any = change(old)
-            value: _T = await changed if inspect.isawaitable(changed) else changed
-            return value
-
-        return await Update(self, key, default, ttl).run(apply)
+        return await Update(self, key, default, ttl).run(_awaitable(change))
 
     def watch(self, prefix: str, *, changes_only: bool = False) -> AsyncWatch:
         """Like `Client.watch`. Use this with `async for`, or with `async with` to start the watch
@@ -86,6 +91,22 @@ class AsyncClient(Calls):
         reader = LogReader(self._nodes, prefix, gap_wait, on_gap, follow)
         self._log_readers.add(reader)
         return AsyncConsumer(reader)
+
+    async def reports(self, prefix: str, *, follow: bool = False) -> AsyncIterator[Report]:
+        """Like `Client.reports`, for `async for`."""
+        reader = ReportReader(self._nodes, prefix, follow)
+        while report := await reader.next():
+            yield report
+
+    async def resolve(
+        self, prefix: str, decide: Callable[[Any, Any, Any], Any], *, follow: bool = False
+    ) -> int:
+        """Like `Client.resolve`. `decide` may be an `async` function."""
+        return await resolve_all(self, prefix, _awaitable(decide), follow)
+
+    async def resolve_report(self, report: Report, decide: Callable[[Any, Any, Any], Any]) -> bool:
+        """Like `Client.resolve_report`. `decide` may be an `async` function."""
+        return await resolve_one(self, report, _awaitable(decide))
 
     async def mirror(self, prefix: str) -> Mirror:
         """Like `Client.mirror`. The mirror's `get` and `all` never block, but its `is_connected`

@@ -11,9 +11,11 @@ from urllib.parse import quote
 from .complete import Completeness, ask_complete
 from .error import Error, ignoring
 from .nodes import Nodes
+from .reports import ABSENT, UNKNOWN, Marker, Report
 from .retry import Kind, Reply, Request, send
 from .txn import Steps, run_txn
 from .value import (
+    Body,
     Entry,
     Expected,
     Object,
@@ -29,6 +31,7 @@ from .value import (
     expectation,
     is_strong,
     revision_of,
+    time_text,
     version_of,
 )
 
@@ -37,11 +40,15 @@ class Calls:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
 
-    async def get(self, key: str, default: Any = None) -> Any:
+    async def get(self, key: str, default: Any = None, *, at: datetime | str | None = None) -> Any:
         """Returns the value of `key`, or `default` if it has none. Text becomes a `str`, JSON is
         parsed, and anything else becomes `bytes`.
+
+        `at` returns the value of that time instead, or fails with `past_unknown`. It is a datetime,
+        a time in RFC 3339, or a duration ago such as "2h". A datetime without a time zone is in
+        local time. Strong keys have no past.
         """
-        found = await self._read(key)
+        found = await self._read(key, at=at)
         return decode(found) if found else default
 
     async def read(self, key: str) -> Entry | None:
@@ -61,6 +68,16 @@ class Calls:
         """Deletes `key` if it exists."""
         with ignoring("key_not_found"):
             await self._write(key, self._request("DELETE", "kv", key, "", Kind.WRITE))
+
+    async def delete_prefix(self, prefix: str) -> int:
+        """Deletes the keys under `prefix`, which must be neither empty nor under `strong/`. Returns
+        how many there were, without those of an attempt whose response was lost.
+
+        This is not atomic: after an error, some of the keys may be deleted.
+        """
+        request = Request("DELETE", f"/scan/{quote(prefix)}", Kind.WRITE, False, needs_uuid=False)
+        request.seen = self._nodes.seen.under(prefix)
+        return int((await self._send_write(prefix, request)).body["deleted"])
 
     async def delete_if(self, key: str, expected: Expected) -> Swap:
         """Deletes `key` if it has the expected version, uuid or timestamp. If it does not, the
@@ -143,6 +160,8 @@ class Calls:
         limit: int | None = None,
         local: bool = False,
         quorum: bool = False,
+        after_key: str | None = None,
+        at: datetime | str | None = None,
     ) -> dict[str, Any]:
         """Returns a dict of the keys under `prefix` and their values, in key order. The result is
         not a snapshot: keys can change while they are being listed. For a prefix under `strong/`,
@@ -152,23 +171,30 @@ class Calls:
         - `limit` returns only so many keys.
         - `local` reads strong keys from the node's own copy, which works offline but may be stale.
         - `quorum` insists on asking the voters, even with `local`. It fails outside `strong/`.
+        - `after_key` returns only the keys after that one, such as the last of an earlier call.
+        - `at` returns the keys and values of that time, as in `get`.
         """
         if limit is not None and limit < 1:
             raise ValueError("limit must be at least 1")
         seen, left = self._nodes.seen.under(prefix), limit or math.inf
         asks_voters = quorum or (is_strong(f"{prefix}/") and not local)
-        consistency = "quorum" if asks_voters else "local"
-        path = f"/scan/{quote(prefix)}?values=true&consistency={consistency}"
+        path = f"/scan/{quote(prefix)}?values=true"
+        if at is not None:
+            path += f"&at={quote(time_text(at))}"
+        if asks_voters or at is None:
+            path += f"&consistency={'quorum' if asks_voters else 'local'}"
         values: Object = {}
-        page: Object = {"next": ""}
-        while "next" in page and left > 0:
-            query = f"&limit={min(left, 1000)}&after={quote(page['next'])}"
+        start = f"&after_key={quote(after_key)}" if after_key else ""
+        while True:
+            query = f"&limit={min(left, 1000)}{start}"
             request = Request("GET", path + query, Kind.READ, asks_voters, seen=seen)
             page = (await send(self._nodes, request)).body
             for item in page["items"]:
                 values[item["key"]] = entry_of(item) if versions else decode(item)
             left -= len(page["items"])
-        return values
+            if "next" not in page or left <= 0:
+                return values
+            start = f"&after={quote(page['next'])}"
 
     async def txn(
         self, compare: Steps = (), success: Steps = (), failure: Steps = ()
@@ -204,6 +230,33 @@ class Calls:
         """
         return await ask_complete(self._nodes, prefix, until, wait or 0)
 
+    async def dismiss(self, report: Report) -> bool:
+        """Removes a report, and leaves its key as it is. Returns whether the report was there."""
+        # Like a read, this can be repeated on any member.
+        request = Request("DELETE", report._path("superseded"), Kind.READ, False)
+        return bool((await send(self._nodes, request)).body["deleted"])
+
+    async def merge(self, base: Any, ours: Any, theirs: Any) -> Any:
+        """Returns the JSON value `ours` with the changes that `theirs` has made to `base`. Pass
+        `ABSENT` as the base if each side created its value.
+
+        Fails with `merge_conflict` if both have changed a field, and the error's `fields` names
+        those. Fails with `not_mergeable` if a value is `UNKNOWN` or `bytes`, or if only one side is
+        `ABSENT`.
+        """
+        if ours is ABSENT and theirs is ABSENT:
+            return ABSENT
+        sides = {"ours": ours, "theirs": theirs, **({} if base is ABSENT else {"base": base})}
+        for name, side in sides.items():
+            if isinstance(side, (Marker, bytes)):
+                what = "unknown" if side is UNKNOWN else "deleted" if side is ABSENT else "not JSON"
+                raise Error("not_mergeable", f"`{name}` is {what}")
+        # One by one, so that the node refuses what is nested too deeply, with an `Error`.
+        parts = [b'"%b":%b' % (name.encode(), as_json(side).data) for name, side in sides.items()]
+        body = Body(b"{%b}" % b",".join(parts), "application/json")
+        request = Request("POST", "/merge", Kind.READ, False, body, is_any_json=True)
+        return (await send(self._nodes, request)).body
+
     async def wait_for_copies(self, key: str, copies: int = 2, wait: float = 5) -> int:
         """Waits until `copies` nodes have this client's last write of `key` on disk, or a later write
         of the key, and returns how many do. After a transaction, name any key that it has written to
@@ -238,8 +291,11 @@ class Calls:
         key: str,
         parse_float: Callable[[str], float] | None = None,
         retry_for: float | None = None,
+        at: datetime | str | None = None,
     ) -> Object | None:
         request = self._request("GET", "kv", key, "?format=envelope", Kind.READ)
+        if at is not None:
+            request.path += f"&at={quote(time_text(at))}"
         request.parse_float, request.retry_for = parse_float, retry_for
         with ignoring("key_not_found"):
             return (await send(self._nodes, request)).body

@@ -15,6 +15,8 @@ from .lock import Lock
 from .mirror import Mirror
 from .nodes import Nodes
 from .options import File, Token, parse_urls, tls_context
+from .reports import Report, ReportReader
+from .resolve import Decide, resolve_all, resolve_one
 from .update import Update
 from .watch import Watch
 
@@ -34,6 +36,13 @@ def _blocking(
         return self._driver.run(call(self._calls, *arguments, **options))
 
     return method
+
+
+def _awaitable(decide: Callable[[Any, Any, Any], Any]) -> Decide:
+    async def apply(base: Any, lost: Any, current: Any) -> Any:
+        return decide(base, lost, current)
+
+    return apply
 
 
 class Client:
@@ -76,6 +85,7 @@ class Client:
     read = _blocking(Calls.read)
     put = _blocking(Calls.put)
     delete = _blocking(Calls.delete)
+    delete_prefix = _blocking(Calls.delete_prefix)
     delete_if = _blocking(Calls.delete_if)
     cas = _blocking(Calls.cas)
     increment = _blocking(Calls.increment)
@@ -86,6 +96,8 @@ class Client:
     txn = _blocking(Calls.txn)
     append = _blocking(Calls.append)
     complete = _blocking(Calls.complete)
+    dismiss = _blocking(Calls.dismiss)
+    merge = _blocking(Calls.merge)
     wait_for_copies = _blocking(Calls.wait_for_copies)
     is_connected = _blocking(Calls.is_connected)
 
@@ -133,6 +145,35 @@ class Client:
           outage, the consumer then fails like any other call.
         """
         return Consumer(self._nodes, LogReader(self._nodes, prefix, gap_wait, on_gap, follow))
+
+    def reports(self, prefix: str, *, follow: bool = False) -> Iterator[Report]:
+        """Yields the reports of lost writes under `prefix`. `follow` goes on with new reports, and
+        waits through outages. A report can come again after a restart or a failover.
+        """
+        reader = ReportReader(self._nodes, prefix, follow)
+        while report := self._driver.run(reader.next()):
+            yield report
+
+    def resolve(
+        self, prefix: str, decide: Callable[[Any, Any, Any], Any], *, follow: bool = False
+    ) -> int:
+        """Calls `resolve_report` for all `reports`, and returns how many it has resolved."""
+        return self._driver.run(resolve_all(self._calls, prefix, _awaitable(decide), follow))
+
+    def resolve_report(self, report: Report, decide: Callable[[Any, Any, Any], Any]) -> bool:
+        """Stores `decide(base, lost, current)` and dismisses the report, in one commit. `decide`
+        runs again if another write comes first. Returns whether this call has resolved the report.
+
+        Each argument is `ABSENT` if the key did not exist, and `base` may be `UNKNOWN`. Return
+        `ABSENT` to delete the key, or `UNKNOWN` to leave the report alone. None is JSON's null, and
+        is refused unless `lost` or `current` is None too. An existing key keeps its expiry. A
+        missing key gets the lost write's TTL.
+
+        The report stays, with a warning in the log, if `decide` raises an error of `merge`, or if
+        a value is too large, or the lost or current one is unknown. `unverified` and `let_go`
+        reports are skipped.
+        """
+        return self._driver.run(resolve_one(self._calls, report, _awaitable(decide)))
 
     def mirror(self, prefix: str, on_change: Callable[[Mirror], object] | None = None) -> Mirror:
         """Returns a complete copy of `prefix` and the keys under it, which a thread keeps current.

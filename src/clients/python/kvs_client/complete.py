@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Literal
 from urllib.parse import quote, urlencode
 
 from .nodes import Nodes
 from .retry import Kind, Request, send
-from .value import Object
+from .value import Object, time_of, time_text
 
 WAIT_MAX = 30  # of one request
 
@@ -50,14 +49,12 @@ async def ask_complete(
 ) -> Completeness:
     if not wait >= 0:
         raise ValueError("wait must be at least zero")
-    if isinstance(until, datetime):
-        until = until.astimezone(timezone.utc).isoformat()
     deadline = time.monotonic() + wait
     while True:
         span = min(wait, WAIT_MAX)
         query = {"wait": f"{math.ceil(span * 1000)}ms"} if span else {}
         if until is not None:
-            query["until"] = until
+            query["until"] = time_text(until)
         path = f"/complete/{quote(prefix)}?{urlencode(query)}"
         request = Request("GET", path, Kind.READ, False, skips_queue=True)
         request.timeout, request.retry_for = nodes.timeout + span, nodes.retry_for + span
@@ -66,17 +63,11 @@ async def ask_complete(
         until, wait = found["until"], deadline - time.monotonic()
         if found["complete"] or wait <= 0:
             behind = [*map(_site, found["behind"])]
-            return Completeness(found["complete"], _time(found["until"]), found["sites"], behind)
+            return Completeness(found["complete"], time_of(found["until"]), found["sites"], behind)
 
 
 def _site(fields: Object) -> SiteBehind:
-    until = fields["complete_until"] and _time(fields["complete_until"])
+    until = fields["complete_until"] and time_of(fields["complete_until"])
     return SiteBehind(
         fields["name"], fields["state"], until, fields["unsent"], fields["may_have_lost"]
     )
-
-
-def _time(text: str) -> datetime:
-    # Before Python 3.11, a fraction must have three or six digits.
-    text = re.sub(r"\.\d+", lambda fraction: fraction[0].ljust(7, "0")[:7], text)
-    return datetime.fromisoformat(text.replace("Z", "+00:00"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from typing import Any
 
 LOG = logging.getLogger("kvs_client")
@@ -19,6 +20,11 @@ class Error(Exception):
     - `lock_timeout` or `cancelled`: a wait for a lock has ended without the lock.
     - `closed`: the client is closed, and nothing was written.
     - `lock_lost`: a lock was taken away, or could not be renewed in time.
+    - `not_mergeable`: a value in a conflict is unknown, deleted or not JSON.
+
+    With `past_unknown`, `earliest` is how far back the node can answer, and `keys` has up to 100
+    keys whose history is too short. With `merge_conflict`, `fields` has up to 100 JSON pointers to
+    what both sides have changed.
     """
 
     def __init__(self, code: str, detail: str) -> None:
@@ -26,6 +32,9 @@ class Error(Exception):
         self.code = code
         self.detail = detail
         self.current: dict[str, Any] | None = None  # the key's envelope, if a condition failed
+        self.earliest: datetime | None = None
+        self.keys: list[str] = []
+        self.fields: list[str] = []
         self._fresh_uuid: str | None = None  # replaces a uuid that was dated by a wrong clock
         self._seen: str | None = None
         self._status: int | None = None  # None if there was no response

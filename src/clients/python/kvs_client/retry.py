@@ -21,6 +21,8 @@ PAUSE = 0.1
 UPLOAD_BYTES_PER_SECOND = 10_000
 # The voters give every attempt of a strong write the same one of these answers.
 FINAL = ("precondition_failed", "patch_failed", "not_json")
+# After one of these answers, no earlier attempt had an effect that is still wanted.
+GONE = ("key_not_found", "report_not_found")
 
 
 class Kind(Enum):
@@ -38,6 +40,8 @@ class Request:
     seen: Tokens = field(default_factory=dict)  # the writes that the node must have
     headers: dict[str, str] = field(default_factory=dict)
     parse_float: Callable[[str], float] | None = None
+    is_any_json: bool = False  # whether the response may be something else than an object
+    needs_uuid: bool = True  # if it is a write
     skips_queue: bool = False
     # These two replace the client's settings.
     timeout: float | None = None
@@ -65,7 +69,8 @@ async def send(nodes: Nodes, request: Request) -> Reply:
                 break
         try:
             if not attempts:  # neither of these may grow stale in the queue
-                node, uuid = nodes.current(is_strong), "" if kind is Kind.READ else uuid7()
+                node = nodes.current(is_strong)
+                uuid = uuid7() if kind is Kind.WRITE and request.needs_uuid else ""
             reply = await _attempt(nodes, node, request, uuid, in_doubt)
             if lane:
                 lane.report(None)
@@ -103,7 +108,7 @@ async def send(nodes: Nodes, request: Request) -> Reply:
         if is_over:
             break
         await nodes.driver.sleep(PAUSE)
-    is_settled = error.code == "key_not_found" or (is_strong and error.code in FINAL)
+    is_settled = error.code in GONE or (is_strong and error.code in FINAL)
     if in_doubt and not is_settled:
         raise Error("outcome_unknown", f"the write may have taken effect ({error})") from error
     raise error
@@ -129,7 +134,13 @@ async def _attempt(nodes: Nodes, node: int, request: Request, uuid: str, in_doub
         "Kvs-Seen": header(request.seen),
     }
     body, seen = await nodes.endpoint(node).fetch(
-        request.method, request.path, timeout + upload_time, headers, data, request.parse_float
+        request.method,
+        request.path,
+        timeout + upload_time,
+        headers,
+        data,
+        request.parse_float,
+        request.is_any_json,
     )
     return Reply(body, seen, node, in_doubt)
 

@@ -12,6 +12,7 @@ from urllib.parse import SplitResult
 from .driver import Driver, Failure, NotSent, Response
 from .error import Error
 from .options import Token
+from .value import time_of
 
 # Large enough for the biggest scan page after base64 encoding. It is also the limit of an event.
 RESPONSE_BYTES_MAX = 128 << 20
@@ -33,13 +34,14 @@ class Endpoint:
         headers: dict[str, str] | None = None,
         body: bytes | None = None,
         parse_float: Callable[[str], float] | None = None,
+        is_any_json: bool = False,
     ) -> tuple[Any, str | None]:
         """Returns the JSON of a successful response, and its `Kvs-Seen` token."""
         await self._check_path(timeout)
         try:
             with closing(await self._send(method, path, timeout, headers or {}, body)) as response:
                 found = json.loads(await _read_all(response), parse_float=parse_float)
-                if not isinstance(found, dict):
+                if not (is_any_json or isinstance(found, dict)):
                     raise self._from_proxy(response.status)
                 return found, response.headers.get("Kvs-Seen")
         except (Failure, json.JSONDecodeError, UnicodeDecodeError) as cause:
@@ -113,6 +115,8 @@ class Endpoint:
         except (ValueError, KeyError, TypeError):
             return self._from_proxy(response.status)
         error.current, error._fresh_uuid = problem.get("current"), problem.get("fresh_uuid")
+        error.keys, error.fields = problem.get("keys", []), problem.get("fields", [])
+        error.earliest = time_of(problem["earliest"]) if "earliest" in problem else None
         error._status, error._seen = response.status, response.headers.get("Kvs-Seen")
         # Unlike a full disk, a full register is full on every node.
         is_final = error.code == "storage_full" and "Retry-After" not in response.headers

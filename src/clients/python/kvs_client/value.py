@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import datetime, timezone
 from decimal import Decimal
 from typing import Any, NamedTuple, Union
 from uuid import UUID
@@ -133,8 +134,7 @@ def version_of(fields: Object) -> Version:
 
 def entry_of(envelope: Object) -> Entry:
     end = envelope["expires_at"]
-    expires_at = datetime.fromisoformat(end.replace("Z", "+00:00")) if end else None
-    return Entry(decode(envelope), version_of(envelope), expires_at)
+    return Entry(decode(envelope), version_of(envelope), time_of(end) if end else None)
 
 
 def revision_of(fields: Object) -> Revision:
@@ -157,6 +157,16 @@ def duration(seconds: float | None) -> str | None:
     if seconds is not None and not seconds >= 0.001:
         raise ValueError("a ttl must be at least a millisecond; for no expiry, pass None")
     return None if seconds is None else f"{round(seconds * 1000)}ms"
+
+
+def time_of(text: str) -> datetime:
+    # Before Python 3.11, a fraction must have three or six digits.
+    text = re.sub(r"\.\d+", lambda fraction: fraction[0].ljust(7, "0")[:7], text)
+    return datetime.fromisoformat(text.replace("Z", "+00:00"))
+
+
+def time_text(time: datetime | str) -> str:
+    return time.astimezone(timezone.utc).isoformat() if isinstance(time, datetime) else time
 
 
 def is_strong(key: str) -> bool:
