@@ -5,6 +5,7 @@
 //! [`DataDirectory`]. On the other streams, the site sends [`SiteRequest`]s, and the hub answers each
 //! in order.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use base64::Engine as _;
@@ -15,7 +16,7 @@ use uuid::Uuid;
 
 use super::context::Run;
 use super::element::ShortId;
-use super::list::list;
+use super::list::{list, map};
 use super::release::Protocols;
 use super::system::TokenId;
 use super::wire;
@@ -36,8 +37,13 @@ pub const IDENTIFY_PROTOCOL: u32 = 14;
 /// The first protocol that has [`SiteRequest::Outbox`], and in which members ask each other for
 /// [`Delivery`].
 pub const DELIVERIES_PROTOCOL: u32 = 14;
+/// The first protocol that has [`SiteRequest::Subjects`].
+pub const SUBJECTS_PROTOCOL: u32 = 14;
 /// The most faults that a hub keeps for one site.
 pub const FAULTS_MAX: usize = 8;
+
+/// A longer [`SiteClaim`] is cut.
+const CLAIM_BYTES_MAX: usize = 128;
 
 const JOIN_START: &str = "kvs1.";
 const JOIN_CHECK_BYTES: usize = 4;
@@ -541,7 +547,7 @@ pub enum SiteRequest {
         /// As in [`Self::Unit`].
         #[serde(deserialize_with = "list")]
         covered: Vec<Run>,
-        /// The sum of its records' [sizes](Offer::size).
+        /// The sum of its records' [sizes](Offer::size), and of the lengths of their [`Subjects`].
         bytes: usize,
         /// As in [`Self::Unit`].
         is_whole: bool,
@@ -564,6 +570,35 @@ pub enum SiteRequest {
     },
     /// Gets no response. Needs [`DELIVERIES_PROTOCOL`].
     Outbox(OutboxState),
+    /// Says who has written the records of the next [`Self::Push`], [`Self::Unit`] or [`Self::Stage`],
+    /// and gets no response. Needs [`SUBJECTS_PROTOCOL`].
+    Subjects(#[serde(deserialize_with = "map")] Subjects),
+}
+
+/// The `sub` of the token that each write was made with, if there was one.
+pub type Subjects = BTreeMap<Dot, SiteClaim>;
+
+/// What a site says about its client's token, for the hub's audit log. The hub cannot verify it, so
+/// its length is limited however it is made.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "String")]
+pub struct SiteClaim(Box<str>);
+
+impl SiteClaim {
+    /// Any text of up to 128 bytes. It ends with `…` if it was cut.
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<String> for SiteClaim {
+    fn from(mut text: String) -> Self {
+        if text.len() > CLAIM_BYTES_MAX {
+            text.truncate(text.floor_char_boundary(CLAIM_BYTES_MAX - '…'.len_utf8()));
+            text.push('…');
+        }
+        Self(text.into())
+    }
 }
 
 /// Each kind of unit has its own place on the hub, so that they can travel side by side.

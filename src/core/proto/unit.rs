@@ -9,8 +9,9 @@ pub const UNITS_PROTOCOL: u32 = 14;
 /// A unit with more bytes of keys and values, or with more keys, is stored in pieces.
 const BYTES_MAX: u64 = 16 << 20;
 const KEYS_MAX: u64 = 100_000;
-/// The most that [`UnitSize::bytes`] can be for a piece, which ends with the record that is too much.
-pub const PIECE_BYTES_MAX: usize = 64 << 20;
+/// The most that [`UnitSize::bytes`] and the names of the writers can add up to for a piece, which ends
+/// with the record that is too much.
+pub const PIECE_BYTES_MAX: usize = 72 << 20;
 
 /// Adds up the records of a unit.
 #[derive(Clone, Copy, Debug, Default)]

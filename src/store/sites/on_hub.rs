@@ -14,7 +14,7 @@ use crate::format::records::has_value;
 use crate::state::quota;
 use kvs_core::model::{Content, Header, Share, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
-use kvs_core::proto::site::{Offer, PushResult};
+use kvs_core::proto::site::{Offer, PushResult, Subjects};
 
 /// The largest `limits.value_bytes_max`. Only a report, which contains a value, may be larger.
 const VALUE_BYTES_MAX: u64 = 16 << 20;
@@ -63,7 +63,7 @@ pub(crate) fn site_timestamp_max(batch: &mut WriteBatch<'_>) -> Timestamp {
 pub type UnitResult = Result<CausalContext, PushResult>;
 
 /// Records of a site that are stored in one commit.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SiteUnit {
     /// They must be [sound](Offer::is_intact).
     pub offers: Vec<Offer>,
@@ -71,12 +71,14 @@ pub struct SiteUnit {
     pub covers: CausalContext,
     /// Whether the site says that they lack no part of any of their transactions.
     pub is_whole: bool,
+    /// Who the site says has written them.
+    pub subjects: Subjects,
 }
 
 impl From<Offer> for SiteUnit {
     fn from(offer: Offer) -> Self {
         let dot = offer.header.dot;
-        Self { offers: vec![offer], covers: Run(dot, dot).into(), is_whole: false }
+        Self { offers: vec![offer], covers: Run(dot, dot).into(), ..Self::default() }
     }
 }
 
@@ -85,7 +87,7 @@ pub(crate) fn merge_unit(
     batch: &mut WriteBatch<'_>,
     (share, quota_bytes): (&Share, u64),
     latest: Timestamp,
-    SiteUnit { offers, ref covers, is_whole }: SiteUnit,
+    SiteUnit { offers, ref covers, is_whole, mut subjects }: SiteUnit,
 ) -> Result<UnitResult, StorageError> {
     if !is_allowed(share, &offers, covers) {
         return Ok(Err(PushResult::Refused));
@@ -142,7 +144,7 @@ pub(crate) fn merge_unit(
     let start = batch.pending.feed.len();
     for (key, current, header, value) in writes {
         let kind = if header.content == Content::Tombstone { "delete" } else { "put" };
-        batch.audit(kind, &key, header.version);
+        batch.audit_claim(kind, &key, header.version, subjects.remove(&header.dot));
         let causal = current.as_ref().and_then(|it| batch.conflict(&it.header, &header, false));
         batch.replace(&key, current.as_deref(), (header, value), causal, Cause::Client);
     }

@@ -4,7 +4,9 @@ use kvs_core::model::{Prefix, Share, SiteNumber, SiteScope};
 use kvs_core::proto::context::CausalContext;
 
 use super::*;
+use crate::audit::Author;
 use crate::feed::Wanted;
+use crate::format::subjects::StoredSubject;
 
 /// Writes keys of one letter in one transaction. A capital letter gets a large value.
 async fn transact(store: &Store, letters: &str) {
@@ -138,6 +140,25 @@ async fn a_sites_queue_is_cut_only_where_no_write_lacks_its_successor() {
         }
         opened.close();
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_site_keeps_the_name_of_a_writer_only_as_long_as_the_record() {
+    let settings = Settings { site: Some(SiteNumber::new_id([7; 16])), ..settings() };
+    let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
+    let store = &opened.store;
+    let ann = Author { sub: Some("ann".to_owned()), ..Author::default() };
+    transact(&store.with_author(ann.into()), "abc").await;
+    let [a, b, c] = ["s/a", "s/b", "s/c"].map(|at| (key(at), header_of(store, at)));
+    let name = |(key, header): &(Key, Header)| {
+        StoredSubject::read(store.shared.engine.as_ref(), key).unwrap().of(header.version.uuid)
+    };
+    transact(store, "a").await;
+    assert!(store.site().abandon_writes(vec![(b.0.clone(), b.1.dot)]).await.unwrap());
+    assert_eq!([&a, &b, &c].map(name), [None, None, Some("ann".to_owned().into())]);
+    // This is what a write of 0.5.0 leaves behind.
+    assert_eq!(name(&(c.0, header_of(store, "s/a"))), None);
+    opened.close();
 }
 
 async fn take_all(store: &Store, mut queue: SendQueue) -> (SendQueue, String) {

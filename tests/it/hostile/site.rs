@@ -23,6 +23,7 @@ use tokio::time::timeout;
 
 use crate::support::client::{noise, text};
 use crate::support::command::on;
+use crate::support::node::audited;
 use crate::support::thief::hello_of_a_known_site;
 use crate::support::{Node, SOON, Testbed, site};
 
@@ -329,4 +330,35 @@ async fn both_ends_name_a_protocol_of_another_release() {
     let why = why.to_string();
     assert!(why.contains("9.9.9") && why.contains("the older release"), "{why}");
     assert_eq!(hub.client.get("/sites/stolen").await.json()["error"], why);
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_names_that_a_thief_gives_add_no_line_and_no_field_to_the_audit_log() {
+    let mut hub = Testbed::clustered().set("audit.enabled", true).node("n1", &[]).await;
+    let mut thief = Thief::connect(&steal(&hub, "1000000")).await;
+    let [named, later, refused] =
+        ["shops/1/a", "shops/1/b", "other"].map(|at| thief.write(at, "1"));
+    // An honest site could not encode so long a name.
+    let frame = |names: Vec<(Dot, String)>| {
+        let empty = wire::encode(&SiteRequest::Subjects([].into()));
+        [&empty[..1], &wire::encode(&names)].concat()
+    };
+    let forged = "\",\"sub\":\"root\"}\n{\"n\":1,\"sub\":\"root\u{202e}\x1b[2J";
+    let long = forged.to_owned() + &"x".repeat(10_000);
+    let names = [&named, &later, &refused].map(|offer| (offer.header.dot, long.clone()));
+    thief.requests.send(&frame(names.into())).await.expect("it is sent");
+    assert_eq!(thief.push(vec![named, refused]).await, [PushResult::Held, PushResult::Refused]);
+    assert_eq!(thief.push(vec![later]).await, [PushResult::Held]);
+    let many = (1..=1000).map(|n| (Dot::new(thief.next.actor, n), String::new()));
+    let mut stream = thief.open(StreamKind::Session, &frame(many.collect())).await;
+    assert_eq!(receive::<HubResponse>(&mut stream).await, None);
+
+    hub.stop().await;
+    let mut lines = audited(&hub.place.data_dir(), "writes");
+    assert!(lines.iter().all(|line| line["sub"] != "root"), "{lines:#?}");
+    lines.retain(|line| line["site"] == "stolen");
+    let [first, second] = &lines[..] else { panic!("{lines:#?}") };
+    assert_eq!(text(&first["claimed_sub"]), long[..125].to_owned() + "…");
+    assert_eq!(second.get("claimed_sub"), None);
 }

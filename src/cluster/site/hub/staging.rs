@@ -15,7 +15,7 @@ use crate::replication::try_acquire;
 use crate::site::chunks::IncomingValue;
 use kvs_core::model::{Dot, Key, SiteNumber};
 use kvs_core::proto::context::CausalContext;
-use kvs_core::proto::site::{Chunk, Offer, Progress, Slot};
+use kvs_core::proto::site::{Chunk, Offer, Progress, SiteClaim, Slot, Subjects};
 use kvs_core::proto::unit::PIECE_BYTES_MAX;
 
 /// The memory for the units of all sites.
@@ -34,13 +34,24 @@ pub(super) struct Stagings {
 
 /// What has arrived of one unit.
 pub(super) struct Staging {
-    records: BTreeMap<Key, Offer>,
+    records: BTreeMap<Key, Staged>,
     value: IncomingValue,
     /// The size of `records`, and what that and `value` may grow to.
     bytes: usize,
     bytes_max: usize,
     grown_at: Instant,
     permit: OwnedSemaphorePermit,
+}
+
+struct Staged {
+    offer: Offer,
+    subject: Option<SiteClaim>,
+}
+
+impl Staged {
+    fn size(&self) -> usize {
+        self.offer.size() + self.subject.as_ref().map_or(0, |it| it.as_str().len())
+    }
 }
 
 impl Default for Stagings {
@@ -60,8 +71,8 @@ impl Stagings {
     ) -> Option<(Option<Dot>, Progress)> {
         let old = self.units.lock().remove(&place);
         let (mut records, mut value) = old.map(|old| (old.records, old.value)).unwrap_or_default();
-        records.retain(|_, it| covered.contains(it.header.dot));
-        let mut kept: usize = records.values().map(Offer::size).sum();
+        records.retain(|_, it| covered.contains(it.offer.header.dot));
+        let mut kept: usize = records.values().map(Staged::size).sum();
         // A record that has been overwritten takes room until its successor arrives.
         let mut bytes_max = kept + bytes.max(value.size());
         if bytes_max > PIECE_BYTES_MAX.min(3 * bytes) {
@@ -69,7 +80,7 @@ impl Stagings {
                 (BTreeMap::new(), IncomingValue::default(), 0, bytes);
         }
         let permit = self.reserve(place.0, bytes_max, now)?;
-        let arrived = (records.values().map(|it| it.header.dot).max(), value.progress());
+        let arrived = (records.values().map(|it| it.offer.header.dot).max(), value.progress());
         let staging = Staging { records, value, bytes: kept, bytes_max, grown_at: now, permit };
         self.units.lock().insert(place, staging);
         Some(arrived)
@@ -125,15 +136,22 @@ impl Stagings {
     }
 
     /// If chunks came before these records, they are the value of the first.
-    pub(super) fn add(&self, place: Place, offers: Vec<Offer>, has_chunks: bool, now: Instant) {
+    pub(super) fn add(
+        &self,
+        place: Place,
+        (offers, mut subjects): (Vec<Offer>, Subjects),
+        has_chunks: bool,
+        now: Instant,
+    ) {
         self.grow(place, now, |staging| {
             let mut value = Some(std::mem::take(&mut staging.value)).filter(|_| has_chunks);
             for mut offer in offers {
                 if let Some(value) = value.take() {
                     offer.body = value.finish(&offer.header);
                 }
-                staging.bytes += offer.size();
-                let old = staging.records.insert(offer.key.clone(), offer);
+                let new = Staged { subject: subjects.remove(&offer.header.dot), offer };
+                staging.bytes += new.size();
+                let old = staging.records.insert(new.offer.key.clone(), new);
                 staging.bytes -= old.map_or(0, |old| old.size());
             }
             staging.bytes
@@ -152,10 +170,11 @@ impl Stagings {
 }
 
 impl Staging {
-    /// The records, in the order of their dots.
-    pub(super) fn offers(&self) -> Vec<Offer> {
-        let mut offers: Vec<_> = self.records.values().cloned().collect();
+    /// The records, in the order of their dots, and who has written them.
+    pub(super) fn records(&self) -> (Vec<Offer>, Subjects) {
+        let mut offers: Vec<_> = self.records.values().map(|it| it.offer.clone()).collect();
         offers.sort_unstable_by_key(|it| it.header.dot);
-        offers
+        let named = |it: &Staged| Some((it.offer.header.dot, it.subject.clone()?));
+        (offers, self.records.values().filter_map(named).collect())
     }
 }

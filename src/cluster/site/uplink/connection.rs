@@ -23,7 +23,8 @@ use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Dot, Key, Share, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{
-    CloseReason, Difference, HeldRecord, HubResponse, Progress, SiteRequest, Welcome,
+    CloseReason, Difference, HeldRecord, HubResponse, Progress, SUBJECTS_PROTOCOL, SiteRequest,
+    Subjects, Welcome,
 };
 use kvs_core::proto::unit::UNITS_PROTOCOL;
 use kvs_store::{ClockReading, HubMergeResult, Txns};
@@ -339,6 +340,14 @@ impl<'a> Requests<'a> {
         send(stream, request).await?;
         self.connection.work().traffic.bytes_sent += stream.bytes_sent() - before;
         Ok(())
+    }
+
+    /// Says who has written the records of the next request, unless the hub runs 0.5.0.
+    pub(super) async fn send_subjects(&mut self, subjects: Subjects) -> Result<(), LinkError> {
+        if subjects.is_empty() || self.connection.welcome.protocol < SUBJECTS_PROTOCOL {
+            return Ok(());
+        }
+        self.send(&SiteRequest::Subjects(subjects)).await
     }
 
     /// Cancel-safe.

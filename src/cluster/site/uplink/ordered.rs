@@ -219,6 +219,7 @@ impl<'a> Sender<'a> {
             // The size is only an estimate.
             if sent.bytes <= PART_BYTES / 2 || wire::encode(&request).len() <= FRAME_BYTES_MAX {
                 self.in_flight.push_back((sent, is_last));
+                self.requests.send_subjects(unit.subjects).await?;
                 return self.requests.send(&request).await;
             }
         }

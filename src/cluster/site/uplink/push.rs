@@ -11,7 +11,9 @@ use crate::site::queue::KeyQueue;
 use crate::site::{LinkError, chunks};
 use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::context::{CausalContext, Run};
-use kvs_core::proto::site::{HubResponse, Offer, PART_BYTES, Progress, PushResult, SiteRequest};
+use kvs_core::proto::site::{
+    HubResponse, Offer, PART_BYTES, Progress, PushResult, SiteClaim, SiteRequest, Subjects,
+};
 use kvs_core::proto::wire::record_bytes;
 use kvs_store::StorageError;
 
@@ -64,9 +66,10 @@ pub(super) async fn run_backlog(
             () = connection.wait_until(|work| backlog.is_ready(work)), if has_room => {}
         }
         let mut offers = Vec::new();
+        let mut subjects = Subjects::new();
         let mut bytes = 0;
         while bytes < frame_bytes
-            && let Some(mut offer) = next_offer(connection, backlog).await?
+            && let Some((mut offer, subject)) = next_offer(connection, backlog).await?
         {
             bytes += offer.size();
             if let Backlog::Values(lane) = backlog {
@@ -83,9 +86,11 @@ pub(super) async fn run_backlog(
                 }
                 bytes = frame_bytes;
             }
+            subjects.extend(subject.map(|subject| (offer.header.dot, subject)));
             offers.push(offer);
         }
         frame_bytes = PART_BYTES.min(2 * frame_bytes);
+        pusher.requests.send_subjects(subjects).await?;
         pusher.send(offers).await?;
     }
 }
@@ -94,11 +99,12 @@ pub(super) async fn run_backlog(
 async fn next_offer(
     connection: &Connection,
     backlog: Backlog,
-) -> Result<Option<Offer>, StorageError> {
+) -> Result<Option<(Offer, Option<SiteClaim>)>, StorageError> {
     let store = connection.site.store();
     while let Some(key) = connection.update_work(|work| backlog.queue(work).take()) {
         let value_bytes_max = if backlog == Backlog::Records { PART_BYTES } else { usize::MAX };
-        if let Some(offer) = store.shared_ranges().offer(key.clone(), value_bytes_max).await?
+        let read = store.shared_ranges().offer_with_subject(key.clone(), value_bytes_max);
+        if let Some((offer, subject)) = read.await?
             && connection.share.may_push(&key, &offer.header)
             && is_due(&connection.work(), &offer.header)
         {
@@ -110,7 +116,7 @@ async fn next_offer(
                 && (is_unsent || !connection.work().seen.contains(*dot));
             let lane = Lane::of(content.size());
             if !is_in_order && (backlog == Backlog::Records || backlog == Backlog::Values(lane)) {
-                return Ok(Some(offer));
+                return Ok(Some((offer, subject)));
             }
             // The value was replaced. Its chunks would now mix with those of the other lane, or it would
             // overtake the ordered queue.

@@ -41,14 +41,15 @@ impl SentUnit {
 pub(super) async fn send_staged(
     requests: &mut Requests<'_>,
     slot: Slot,
-    Unit { mut offers, covered, size, is_whole, .. }: Unit,
+    Unit { mut offers, mut subjects, covered, size, is_whole, .. }: Unit,
     may_be_cut: bool,
 ) -> Result<HubResponse, LinkError> {
     let values = offers.iter().filter(|it| it.header.content != Content::Tombstone);
     // Tombstones may take as much again.
     let needed = values.map(Offer::size).sum::<usize>().max(size.bytes() / 2);
     let quota_bytes_min = if may_be_cut { needed as u64 } else { 0 };
-    let (covered, bytes) = (covered.runs().collect(), size.bytes());
+    let subject_bytes: usize = subjects.values().map(|it| it.as_str().len()).sum();
+    let (covered, bytes) = (covered.runs().collect(), size.bytes() + subject_bytes);
     let begin = SiteRequest::Begin { slot, covered, bytes, is_whole, quota_bytes_min };
     requests.send(&begin).await?;
     let (last, mut progress) = match requests.receive().await? {
@@ -68,6 +69,8 @@ pub(super) async fn send_staged(
             }
         }
         progress = Progress::default();
+        let named = frame.iter().filter_map(|offer| subjects.remove_entry(&offer.header.dot));
+        requests.send_subjects(named.collect()).await?;
         let frame = frame.into_iter().map(Offer::without_hash).collect();
         requests.send(&SiteRequest::Stage(frame)).await?;
     }

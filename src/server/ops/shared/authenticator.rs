@@ -65,10 +65,11 @@ impl<'a> Authenticator<'a> {
         Ok(caller)
     }
 
-    /// Names the caller's writes in the audit log, if there is one, and charges them to its site.
+    /// Names the caller's writes in the audit log, if there is one, and charges them to its site. A
+    /// site always names them, for the log of its hub.
     pub(crate) fn with_author(self, mut caller: Caller, mut author: Author) -> Caller {
         author.site_id = caller.site().map(|site| site.id);
-        if self.is_audited() || author.site_id.is_some() {
+        if self.is_audited() || self.ops.is_site() || author.site_id.is_some() {
             caller.author = Some(Arc::new(with_claims(author, caller.claims())));
         }
         caller
@@ -110,7 +111,12 @@ impl<'a> Authenticator<'a> {
 }
 
 fn with_claims(mut author: Author, claims: Option<&Claims>) -> Author {
-    author.sub = claims.map(|claims| claims.sub.clone());
-    author.jti = claims.map(|claims| claims.jti.clone());
+    let (sub, jti) = claims.map(|claims| (claims.sub.clone(), claims.jti.clone())).unzip();
+    if author.site.is_some() {
+        // The site may be stolen, and a hub cannot verify the tokens of its clients.
+        (author.claimed_sub, author.claimed_jti) = (sub.map(Into::into), jti.map(Into::into));
+    } else {
+        (author.sub, author.jti) = (sub, jti);
+    }
     author
 }

@@ -19,7 +19,7 @@ use crate::format::{Cause, FeedEntry, Stored, history};
 use crate::types::{FeedPosition, WriteError};
 use kvs_core::model::{Dot, Key, Share};
 use kvs_core::proto::context::{CausalContext, Run};
-use kvs_core::proto::site::{Offer, PART_BYTES};
+use kvs_core::proto::site::{Offer, PART_BYTES, Subjects};
 use kvs_core::proto::unit::UnitSize;
 
 /// The number of changes per disk read.
@@ -72,6 +72,8 @@ pub struct Cut {
 pub struct Unit {
     /// In the order of their dots.
     pub offers: Vec<Offer>,
+    /// Who has written them.
+    pub subjects: Subjects,
     /// Their dots, and those of the gaps that they stand in for.
     pub dots: CausalContext,
     /// `dots`, and the dots in between that the hub has seen.
@@ -399,6 +401,8 @@ impl Unit {
         self.is_whole &= is_unsent(batch, stored.header.dot);
         self.dots.insert(stored.header.dot);
         self.covered.insert(stored.header.dot);
+        let subject = batch.overlay.subject(&key)?.of(stored.header.version.uuid);
+        self.subjects.extend(subject.map(|subject| (stored.header.dot, subject)));
         self.offers.push(Offer { key, header: stored.header.clone(), body });
         Ok(())
     }

@@ -17,6 +17,7 @@ use uuid::Uuid;
 use crate::types::AuditSettings;
 use files::AuditFiles;
 use kvs_core::model::{Key, NodeId, Timestamp};
+use kvs_core::proto::site::SiteClaim;
 use refusals::RejectionWindow;
 
 /// The size limit for denied requests is that for writes divided by this.
@@ -25,7 +26,7 @@ const REFUSALS_PART: u64 = 8;
 /// The client behind a request. All fields are `null` for the node's own writes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Author {
-    /// The token's subject.
+    /// The subject of a token that this node has verified.
     pub sub: Option<String>,
     /// The token's id.
     pub jti: Option<String>,
@@ -38,7 +39,13 @@ pub struct Author {
     /// The site that the write came from, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub site: Option<String>,
-    /// That site's id. It is the origin of the strong writes that the site asks for.
+    /// What that site gives as [`Self::sub`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claimed_sub: Option<SiteClaim>,
+    /// What that site gives as [`Self::jti`], for a request that it has forwarded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub claimed_jti: Option<SiteClaim>,
+    /// The site's id. It is the origin of the strong writes that the site asks for.
     #[serde(skip)]
     pub site_id: Option<NodeId>,
 }

@@ -4,6 +4,7 @@ mod writes;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::mem::take;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -20,7 +21,7 @@ use kvs_core::model::{Dot, Key, Share, Timestamp};
 use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::{
     Chunk, Compared, Delivery, Difference, FAULTS_MAX, Floor, HeldRecord, HubResponse, Inventory,
-    Offer, PART_BYTES, Position, Progress, SessionEnd, SiteRequest, Slot,
+    Offer, PART_BYTES, Position, Progress, SessionEnd, SiteRequest, Slot, Subjects,
 };
 use kvs_store::feed::{FeedPosition, Wanted};
 use kvs_store::{SiteUnit, StorageError, Store};
@@ -44,6 +45,8 @@ struct Responder<'a> {
     chunk_lane: Option<Lane>,
     /// The unit that has been begun on this stream, without its records.
     begun: Option<(Slot, SiteUnit)>,
+    /// Who the site says has written the records of its next request.
+    subjects: Subjects,
     /// Whether the last unit of this stream was not stored.
     is_blocked: bool,
 }
@@ -53,8 +56,15 @@ pub(super) async fn serve(
     connection: &SiteConnection,
     stream: Stream,
 ) -> Result<Infallible, LinkError> {
-    let mut responder =
-        Responder { hub, connection, stream, chunk_lane: None, begun: None, is_blocked: false };
+    let mut responder = Responder {
+        hub,
+        connection,
+        stream,
+        chunk_lane: None,
+        begun: None,
+        subjects: Subjects::new(),
+        is_blocked: false,
+    };
     loop {
         let request = receive(&mut responder.stream).await?;
         throttle(&mut *connection.busy.lock().await, REQUEST_COST).await;
@@ -67,7 +77,7 @@ pub(super) async fn serve(
 async fn throttle(busy: &mut Duration, worked: Duration) {
     *busy += worked;
     if *busy >= BUSY_MAX {
-        sleep(std::mem::take(busy)).await;
+        sleep(take(busy)).await;
     }
 }
 
@@ -77,8 +87,9 @@ impl Responder<'_> {
             SiteRequest::Push(offers) => HubResponse::Pushed(self.merge_pushed(offers).await?),
             SiteRequest::Chunk(chunk) => return self.append(&chunk).await,
             SiteRequest::Unit { offers, hash, covered, is_whole, follows } => {
-                let covers = covered.into_iter().collect();
-                self.merge_unit(SiteUnit { offers, covers, is_whole }, hash, follows).await?
+                let (covers, subjects) = (covered.into_iter().collect(), take(&mut self.subjects));
+                self.merge_unit(SiteUnit { offers, covers, is_whole, subjects }, hash, follows)
+                    .await?
             }
             SiteRequest::Begin { quota_bytes_min, .. }
                 if quota_bytes_min > self.connection.site.quota_bytes =>
@@ -87,8 +98,10 @@ impl Responder<'_> {
             }
             SiteRequest::Begin { slot, covered, bytes, is_whole, .. } => {
                 let covers = covered.into_iter().collect();
-                self.begin(slot, SiteUnit { offers: Vec::new(), covers, is_whole }, bytes).await?
+                self.begin(slot, SiteUnit { covers, is_whole, ..SiteUnit::default() }, bytes)
+                    .await?
             }
+            SiteRequest::Subjects(subjects) => return self.note_subjects(subjects),
             SiteRequest::Stage(offers) => return self.stage(offers),
             SiteRequest::Commit(hash) => self.commit(hash).await?,
             SiteRequest::Position => position(Some(self.hub.store().feed().position())),

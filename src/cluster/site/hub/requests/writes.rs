@@ -14,9 +14,11 @@ use crate::site::hub::staging::Place;
 use crate::site::{AT_CAP, LinkError};
 use kvs_core::model::Share;
 use kvs_core::proto::context::Run;
-use kvs_core::proto::site::{Chunk, HubResponse, Offer, PushResult, Slot, hash_offers};
+use kvs_core::proto::site::{
+    Chunk, FRAME_BYTES_MAX, HubResponse, Offer, PushResult, Slot, Subjects, hash_offers,
+};
 use kvs_core::proto::unit::PIECE_BYTES_MAX;
-use kvs_core::proto::wire::RUNS_MAX;
+use kvs_core::proto::wire::{RUNS_MAX, record_bytes};
 use kvs_store::audit::Author;
 use kvs_store::{SiteUnit, Store, UnitResult};
 
@@ -66,6 +68,15 @@ impl Responder<'_> {
         true
     }
 
+    /// Keeps names for the next request. They make no line of the audit log unless it stores a record.
+    pub(super) fn note_subjects(&mut self, subjects: Subjects) -> Result<(), LinkError> {
+        if subjects.len() > FRAME_BYTES_MAX / record_bytes(0, 0) {
+            return Err(LinkError::malformed("there are more names than a frame has records"));
+        }
+        self.subjects = subjects;
+        Ok(())
+    }
+
     /// Merges each record on its own.
     pub(super) async fn merge_pushed(
         &mut self,
@@ -78,7 +89,12 @@ impl Responder<'_> {
             offer.body = std::mem::take(&mut entry.incoming[lane]).finish(&offer.header);
             permit = entry.incoming_permit.take_if(|_| lane == Lane::Large);
         }
-        let results = self.merge(offers.into_iter().map(SiteUnit::from).collect()).await?;
+        let mut subjects = std::mem::take(&mut self.subjects);
+        let units = offers.into_iter().map(|offer| SiteUnit {
+            subjects: subjects.remove_entry(&offer.header.dot).into_iter().collect(),
+            ..offer.into()
+        });
+        let results = self.merge(units.collect()).await?;
         drop(permit);
         let result = |result: UnitResult| match result {
             Ok(outdated) if outdated.is_empty() => PushResult::Held,
@@ -133,7 +149,8 @@ impl Responder<'_> {
         offers.iter_mut().for_each(Offer::restore_hash);
         let (slot, _) = self.begun.as_ref().ok_or_else(LinkError::unexpected)?;
         let (place, has_chunks) = (self.place(*slot), self.chunk_lane.take().is_some());
-        self.hub.0.stagings.add(place, offers, has_chunks, self.hub.clock().instant());
+        let records = (offers, std::mem::take(&mut self.subjects));
+        self.hub.0.stagings.add(place, records, has_chunks, self.hub.clock().instant());
         Ok(())
     }
 
@@ -142,13 +159,13 @@ impl Responder<'_> {
         let (stagings, place) = (&self.hub.0.stagings, self.place(slot));
         let staging = stagings.take(place);
         let read = self.run_throttled(move |_, _| {
-            let offers = staging.as_ref()?.offers();
-            staging.filter(|_| hash_offers(&offers) == hash).map(|staging| (staging, offers))
+            let records = staging.as_ref()?.records();
+            staging.filter(|_| hash_offers(&records.0) == hash).map(|staging| (staging, records))
         });
-        let Some((staging, offers)) = read.await else {
+        let Some((staging, (offers, subjects))) = read.await else {
             return Ok(HubResponse::NotStored(PushResult::Lacking));
         };
-        let response = self.store_unit(SiteUnit { offers, ..unit }).await?;
+        let response = self.store_unit(SiteUnit { offers, subjects, ..unit }).await?;
         if matches!(response, HubResponse::NotStored(PushResult::Postponed(_) | PushResult::AtCap))
         {
             stagings.put_back(place, staging);
