@@ -100,7 +100,7 @@ run_crash() { slow_tests "crash::${1:-}"; }
 
 run_sentinel() {
     local -x PATH=$PATH:$kvs_tools/redis/bin
-    command -v redis-server >/dev/null || conda_create "$kvs_tools/redis" redis-server=7.2 ||
+    command -v redis-server >/dev/null || conda_create "$kvs_tools/redis" redis-server=8.8 ||
         stop "cannot install Redis; install redis-server, or micromamba"
     slow_tests fleet::sentinel
 }
@@ -154,13 +154,13 @@ run_consul() {
     (($# > 0)) || build_debug || return 1
     prepare_pytest
     if [[ ! -x $programs/bin/consul ]]; then
-        conda_create "$programs" consul=1.7.3 traefik=3.7.1 opentofu=1.11.5 vault=1.19.0 prometheus=2.34.0 ||
+        conda_create "$programs" consul=1.7.3 traefik=3.7.1 opentofu=1.11.5 vault=2.0.1 prometheus=2.34.0 ||
             stop "cannot install the programs; they need micromamba and conda-forge"
     fi
     # Only the source archive has py-consul's own tests.
     "$kvs_tools/pytest/bin/pip" download --quiet --no-deps --no-binary py-consul -d "$work" \
-        py-consul==1.8.0 && tar -C "$work" -xf "$work"/py_consul-*.tar.gz || return 1
-    KVS_PY_CONSUL_SOURCE=$work/py_consul-1.8.0 PATH=$programs/bin:$PATH \
+        py-consul==1.9.0 && tar -C "$work" -xf "$work"/py_consul-*.tar.gz || return 1
+    KVS_PY_CONSUL_SOURCE=$work/py_consul-1.9.0 PATH=$programs/bin:$PATH \
         tests/e2e/pytest.sh "${1:-$debug}" consul -rP "${@:2}"
 }
 
