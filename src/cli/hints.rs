@@ -6,7 +6,7 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-const SYNONYMS: [(&str, &[&str]); 18] = [
+const SYNONYMS: [(&str, &[&str]); 19] = [
     ("put", &["write", "store", "create", "add", "update", "insert", "upsert"]),
     ("get", &["read", "cat", "show", "fetch", "print"]),
     ("del", &["delete", "remove", "unset", "erase", "drop"]),
@@ -19,6 +19,7 @@ const SYNONYMS: [(&str, &[&str]); 18] = [
     ("append", &["publish", "produce", "enqueue"]),
     ("consume", &["ack", "drain", "dequeue"]),
     ("history", &["log", "revisions", "versions"]),
+    ("revert", &["undo", "rollback", "rewind", "undelete"]),
     ("superseded", &["lost", "conflicts", "conflict", "siblings"]),
     ("status", &["info", "health", "cluster", "ping"]),
     ("members", &["nodes", "peers", "member"]),

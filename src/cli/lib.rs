@@ -6,7 +6,7 @@
 //! Client commands only use the HTTP API.
 //!
 //! The commands are in `data` (keys), `fleet` (rollouts), `cluster` (nodes) and `offline` (local
-//! files). They reach a node through `client` and print through `output`.
+//! files), and `revert` spans the first two. They reach a node through `client` and print through `output`.
 
 mod client;
 mod cluster;
@@ -17,6 +17,7 @@ mod hints;
 mod manual;
 mod offline;
 mod output;
+mod revert;
 mod secrets;
 mod serve;
 mod words;
@@ -69,6 +70,7 @@ Examples:
   kvs watch app                              follow the keys under app/
   kvs lock strong/nightly -- ./nightly.sh    run a command on one host of the cluster at a time
   kvs history app/name                       list earlier values (undo with --restore UUID)
+  kvs revert app --to 10m                    put app/ back as it was ten minutes ago
   kvs txn changes.json                       change several keys atomically
   kvs apply nginx/ config/nginx              send a directory to the sites (see `follow`, `rollout`)
   kvs export > all.ndjson; kvs import all.ndjson
@@ -137,15 +139,7 @@ enum Command {
     /// Print the value of a key, byte for byte
     ///
     /// With `-o json`, also print its version, expiry and content type.
-    Get {
-        /// Keys, e.g. `app/name`. If there are several, each value is followed by a newline
-        #[arg(value_name = "KEY", value_parser = Key::parse, required = true)]
-        keys: Vec<Key>,
-        #[command(flatten)]
-        wait: WaitOption,
-        #[command(flatten)]
-        consistency: ConsistencyOption,
-    },
+    Get(values::Get),
     /// Store a value under a key
     #[command(visible_alias = "set")]
     Put(values::Put),
@@ -211,6 +205,8 @@ enum Command {
     Complete(complete::Complete),
     /// List, print or restore earlier values of a key
     History(history::HistoryArgs),
+    /// Put a prefix back as it was at an earlier time
+    Revert(revert::Revert),
     /// List and resolve writes that lost a merge conflict
     Superseded(superseded::SupersededArgs),
     /// Manage sites: untrusted nodes that hold only their share of the keys
@@ -491,9 +487,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
     let open = || Client::open(&connection);
     match arguments.command {
         Command::Serve(command) => serve::serve(command, out),
-        Command::Get { keys, wait, consistency } => {
-            block_on(values::get_all(&open()?, &keys, wait, &consistency, out))
-        }
+        Command::Get(command) => block_on(values::get_all(&open()?, &command, out)),
         Command::Put(command) => block_on(values::put(&open()?, command, out)),
         Command::Del(command) => block_on(values::del(&open()?, &command, out)),
         Command::Patch(command) => block_on(values::patch(&open()?, command, out)),
@@ -501,6 +495,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Edit { key } => block_on(edit::edit(&open()?, &key, out)),
         Command::Cas(command) => block_on(cas::cas(&open()?, command, out)),
         Command::History(command) => block_on(history::history(&open()?, &command, out)),
+        Command::Revert(command) => block_on(revert::revert(&open()?, &command, out)),
         Command::Superseded(command) => block_on(superseded::superseded(&open()?, command, out)),
         Command::Txn { from, wait, copies } => {
             block_on(txn::txn(&open()?, &from, wait, copies, out))
@@ -536,9 +531,9 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Import(command) => {
             block_on(import::import(&open()?.wait_if_busy(false), &command, &Clock::system(), out))
         }
-        Command::Export(export::Export { under, from, votes }) => match from {
+        Command::Export(export::Export { under, at, from, votes }) => match from {
             Some(dir) => export::export_dir(&dir, &under.prefix, votes, Clock::system().now(), out),
-            None => block_on(listing::export(&open()?, &under.prefix, out)),
+            None => block_on(listing::export(&open()?, &under.prefix, at, out)),
         },
         Command::Cluster(command) => match command {
             ClusterCommand::Init { nodes, hosts, dir } => init::init(&nodes, &hosts, &dir, out),

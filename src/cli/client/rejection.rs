@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use crate::error::ErrorResponse;
 use crate::output::envelope::EnvelopeExt;
+use crate::words::name_some;
 use kvs_client::api::code::{TIED_TIMESTAMP, WEAK_TAG, WRONG_FORM};
 use kvs_client::api::{Envelope, Problem};
 
@@ -52,8 +53,20 @@ pub(super) fn read_rejection(
 }
 
 fn describe_problem(
-    Problem { code, detail, current, swapped, failed, .. }: &Problem<'_>,
+    Problem { code, detail, current, swapped, failed, earliest, keys, fields, .. }: &Problem<'_>,
 ) -> String {
+    if let Some(earliest) = earliest {
+        let of = if keys.is_empty() { String::new() } else { format!(" for {}", name_some(keys)) };
+        return format!(
+            "{code}: this node's history does not reach back to that time{of}; the earliest time \
+             that it can answer is {earliest}"
+        );
+    }
+    if !fields.is_empty() {
+        let is_whole = fields.iter().any(String::is_empty);
+        let what = if is_whole { "the whole document".to_owned() } else { name_some(fields) };
+        return format!("{code}: both sides have changed {what}");
+    }
     let Some(current) = current else {
         return if code == "key_not_found" {
             detail.to_string()

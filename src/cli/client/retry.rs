@@ -1,11 +1,18 @@
-//! Repeats the steps of `import` and `apply`, which can tolerate running twice.
+//! Repeats the steps of `import`, `apply` and `revert`, which can tolerate running twice.
 //!
 //! The client cannot do this for them. It never sends a local write again once that is in doubt, and
 //! it would resend an imported value with a TTL that is out of date.
 
 use std::time::Duration;
 
+use bytes::Bytes;
+use reqwest::Method;
+use reqwest::header::CONTENT_TYPE;
+
+use super::{Client, LONG_TIMEOUT, NodeRequest};
 use crate::error::Result;
+use kvs_core::model::ContentType;
+use kvs_runtime::clock::Clock;
 
 const RETRIES_MAX: u32 = 7;
 /// The first pause, which doubles after each attempt.
@@ -22,4 +29,16 @@ pub(crate) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Res
         tokio::time::sleep(PAUSE * 2_u32.pow(retry)).await;
     }
     attempt().await
+}
+
+/// Sends a transaction to the node in use. Each attempt has the same uuid, so a retry gets the first
+/// outcome, and does not mistake its own writes for someone else's.
+pub(crate) async fn send_txn(client: &Client, body: Bytes) -> Result<Vec<u8>> {
+    let uuid = Clock::system().uuid();
+    with_retries(async || {
+        let request = NodeRequest::for_this_node(Method::POST, "/txn").uuid(Some(uuid));
+        let request = request.header(CONTENT_TYPE, ContentType::json().as_str());
+        client.fetch(request.body(body.clone()), LONG_TIMEOUT).await
+    })
+    .await
 }

@@ -113,11 +113,9 @@ fn status_lines(cluster: &Cluster) -> Vec<(&'static str, String)> {
         let writes = cluster.unreplicated.map_or("unknown".to_owned(), |n| n.to_string());
         lines.push(("unreplicated", writes));
     }
-    for MemberBody { name, http, lost_writes, .. } in &cluster.members {
-        let Some(count @ 1..) = lost_writes else { continue };
-        let more = if *count < 1000 { "" } else { " or more" };
-        let advice = format!("run `kvs superseded` against {http}");
-        lines.push(("lost writes", format!("{count}{more} on {name}; {advice}")));
+    let reports = cluster.members.iter().filter_map(|member| member.lost_writes);
+    if let reports @ 1.. = reports.map(u64::from).sum::<u64>() {
+        lines.push(("lost writes", format!("{reports} (`kvs superseded`)")));
     }
     for member in cluster.peers().filter(|member| !member.state.is_up()) {
         let mut text = format!("{} since {}", member.name, short_time(&member.since, false));
@@ -455,8 +453,8 @@ pub(crate) async fn leave(
         notice(warning);
     }
     if superseded > 0 {
-        let writes = count(superseded, "superseded write");
-        out.text_only(&format!("{writes} can only be recovered from that node"))?;
+        let reports = count(superseded, "lost-write report");
+        out.text_only(&format!("{reports} that no other node has stayed in its data directory"))?;
     }
     Ok(())
 }

@@ -156,7 +156,7 @@ impl OwnedSwap {
         Ok((Self(SwapBody { uuid: args.retry.uuid, ..swap.with_ttl(args.life.ttl).0 }), warning))
     }
 
-    fn body(&self) -> Result<Vec<u8>> {
+    pub(crate) fn body(&self) -> Result<Vec<u8>> {
         serde_json::to_vec(&self.0)
             .map_err(|e| CliError::Usage(format!("cannot send this value: {e}")))
     }

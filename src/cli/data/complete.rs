@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use clap::Args;
-use jiff::tz::TimeZone;
 use serde_json::json;
 
 use super::listing::PrefixArg;
@@ -12,9 +11,9 @@ use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::envelope::{or_dash, short_time};
 use crate::output::{Grid, Output};
-use crate::words::{count, parse_duration};
+use crate::words::{count, parse_duration, parse_time};
 use kvs_client::api::log::{Completeness, SiteBehind};
-use kvs_core::model::{Timestamp, time};
+use kvs_core::model::Timestamp;
 use kvs_runtime::clock::Clock;
 
 const AFTER_HELP: &str = "\
@@ -42,11 +41,6 @@ pub(crate) struct Complete {
     /// few seconds behind
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     wait: Option<Duration>,
-}
-
-fn parse_time(text: &str) -> Result<Timestamp, String> {
-    // If the zone is unknown, a time needs an offset. A guess could close the wrong day.
-    time::parse(text, Clock::system().now(), TimeZone::try_system().ok().as_ref())
 }
 
 pub(crate) async fn complete(client: &Client, args: &Complete, out: &mut Output<'_>) -> Result {

@@ -7,7 +7,7 @@ use clap::Args;
 use serde::Serialize;
 use tempfile::TempDir;
 
-use super::listing::PrefixArg;
+use super::listing::{AtOption, PrefixArg};
 use crate::error::{CliError, Result};
 use crate::notice;
 use crate::offline::verify;
@@ -28,8 +28,10 @@ const AFTER_HELP: &str = "\
 Examples:
   kvs export app > app.ndjson
       Save the values under app/ from a running node.
+  kvs export app --at '2027-01-05 18:30' > app.ndjson
+      Save them as they were at that time. To put them back, use `kvs revert`.
   kvs export --from /var/lib/kvs/backups/monday app | kvs import - --if-absent
-      Undo a delete by copying the missing values from a backup. Nothing has to be stopped.
+      Copy the missing values from a backup. Nothing has to be stopped.
 
 An export reads the node's own copy of the strong keys, which can lag behind the voters.
 
@@ -41,8 +43,10 @@ command exports the others, lists the problems, omits the end marker and exits w
 pub(crate) struct Export {
     #[command(flatten)]
     pub under: PrefixArg,
+    #[command(flatten)]
+    pub at: AtOption,
     /// Read from this backup, or from a stopped node's data directory, instead of a running node
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", conflicts_with = "at")]
     pub from: Option<PathBuf>,
     /// Export the strong values in that node's votes instead of its replica. The two differ after a
     /// voter was copied

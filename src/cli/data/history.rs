@@ -7,7 +7,9 @@ use clap::Args;
 use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
+use super::applied::applied_above;
 use super::cas::{OwnedSwap, expect_version};
+use super::changes::revert_command;
 use super::write::{WaitOption, parse_id};
 use crate::client::{Client, NodeRequest, key_path};
 use crate::error::{CliError, Result};
@@ -38,10 +40,11 @@ Values in the OUTCOME column (use --wide to see BY):
 
 Each node keeps the last 8 revisions it has seen (`revision_history_depth`), so history can
 differ between nodes. A write that lost a conflict before reaching this node is not listed here.
-Look for it with `kvs superseded` on the node that accepted it.
+Look for it with `kvs superseded`.
 
 --restore creates a new version with the old value and content type, and no expiry. It fails if
-the key changes while the command is running.";
+the key changes while the command is running. To restore a whole prefix, or the files of `kvs apply`,
+use `kvs revert`.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -158,6 +161,17 @@ async fn restore(
         return Err(CliError::Usage(format!(
             "revision {uuid} is a delete and has no value; to delete the key, use `kvs del`"
         )));
+    }
+    if let Some(prefix) = applied_above(client, key.as_str(), None).await? {
+        let written = revisions.iter().find(|revision| revision.uuid == uuid);
+        let time = written.map_or("TIME".to_owned(), |revision| revision.timestamp.rfc3339());
+        let message = format!(
+            "nothing was restored: {} belongs to an apply, and followers ignore a change to a single \
+             key; roll back all its files with `{}`, or run `kvs apply` instead",
+            quoted(key.as_str()),
+            revert_command(&prefix, &time)
+        );
+        return Err(CliError::Failed { code: "applied", message });
     }
     let latest = revisions.first().filter(|revision| !revision.deleted);
     let current = latest.filter(|revision| revision.outcome == "current");

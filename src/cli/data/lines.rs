@@ -14,8 +14,11 @@ use serde_json::value::RawValue;
 
 use super::write::TtlOption;
 use crate::error::Result;
-use kvs_client::api::{EndLine, present};
+use crate::output::envelope::EnvelopeExt as _;
+use kvs_client::api::{EndLine, Envelope, present};
+use kvs_core::model::duration::{DURATION_MAX, DURATION_MIN};
 use kvs_core::model::{ContentType, Key, Timestamp, nearest_name};
+use kvs_runtime::clock::Clock;
 
 /// Maximum line length, enough for the largest value in base64 plus its key and metadata.
 pub const LINE_BYTES_MAX: usize = 24 << 20;
@@ -44,6 +47,21 @@ pub enum ImportedLifetime {
     Until(Timestamp),
     /// It has a `ttl`, measured from the time of the import.
     Ttl(TtlOption),
+}
+
+impl ImportedLifetime {
+    /// Returns the remaining TTL, if there is one, or the time at which the record expired.
+    pub(crate) fn remaining(self, clock: &Clock) -> Result<Option<TtlOption>, Timestamp> {
+        match self {
+            Self::Endless => Ok(None),
+            Self::Ttl(ttl) => Ok(Some(ttl)),
+            // Nodes only accept a TTL between these two limits.
+            Self::Until(at) => match at.since(clock.now()) {
+                left if left < DURATION_MIN => Err(at),
+                left => Ok(Some(TtlOption::For(left.min(DURATION_MAX)))),
+            },
+        }
+    }
 }
 
 /// The fields allowed in a line. Version fields are accepted but ignored, since an import creates
@@ -99,6 +117,16 @@ pub(super) fn parse_end_marker(line: &[u8]) -> Option<u64> {
 }
 
 impl ImportLine {
+    /// Returns the record that would restore this version, or `None` if it lacks its value.
+    pub(crate) fn of(version: &Envelope<'_>) -> Option<Self> {
+        Some(Self {
+            key: version.key.clone(),
+            content_type: version.media_type()?,
+            value: Bytes::copy_from_slice(version.bytes()?),
+            life: parse_lifetime(version.expiry(), None).ok()?,
+        })
+    }
+
     /// Parses one line, excluding the newline.
     ///
     /// # Errors

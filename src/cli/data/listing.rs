@@ -16,11 +16,11 @@ use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
 use crate::output::{Counter, Grid, Output, format_size, printable};
-use crate::words::count;
+use crate::words::{count, parse_time};
 use kvs_client::api::{Child, Envelope};
 use kvs_core::model::{Prefix, Timestamp};
 
-const NDJSON: &str = "application/x-ndjson";
+pub(crate) const NDJSON: &str = "application/x-ndjson";
 /// The largest page size the API accepts.
 pub(crate) const PAGE_ITEMS_MAX: u64 = 1000;
 /// How much of a value to show in the table.
@@ -53,6 +53,24 @@ impl ConsistencyOption {
     }
 }
 
+/// The `--at` option.
+#[derive(Clone, Copy, Debug, Default, Args)]
+pub(crate) struct AtOption {
+    /// Read as of this time: a date and time, a time of day, or a duration ago such as `10m`. Times
+    /// without an offset are in this machine's time zone. Fails if the node cannot be sure
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub at: Option<Timestamp>,
+}
+
+impl AtOption {
+    /// Appends the parameter to `path`, which may already have a query string.
+    pub(crate) fn append_to(self, path: String) -> String {
+        let Some(at) = self.at else { return path };
+        let separator = if path.contains('?') { '&' } else { '?' };
+        format!("{path}{separator}at={}", at.rfc3339())
+    }
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct ScanArgs {
     #[command(flatten)]
@@ -82,8 +100,32 @@ impl<'a> RawPage<'a> {
         self.items.iter().map(|item| client.parse(item.get().as_bytes())).collect()
     }
 
+    /// Returns the parameter for the next page. `after` is the one that this page was read with.
+    fn next_query(&self, client: &Client, after: &str) -> Result<Option<String>> {
+        match self.next.as_ref().map(|next| format!("&after={}", query_value(next))) {
+            Some(next) if next == after => Err(client.bad_response("received the same page twice")),
+            next => Ok(next),
+        }
+    }
+
     pub(crate) fn print_json(&self, out: &mut Output<'_>) -> Result {
         self.items.iter().try_for_each(|item| out.json(item.get().as_bytes()))
+    }
+}
+
+/// Calls `each` for every page of a listing. `path` must have a query string.
+pub(crate) async fn read_pages(
+    client: &Client,
+    path: &str,
+    mut each: impl FnMut(&RawPage<'_>) -> Result,
+) -> Result {
+    let mut after = String::new();
+    loop {
+        let body = client.get(&format!("{path}&limit={PAGE_ITEMS_MAX}{after}")).await?;
+        let page: RawPage<'_> = client.parse(&body)?;
+        each(&page)?;
+        let Some(next) = page.next_query(client, &after)? else { return Ok(()) };
+        after = next;
     }
 }
 
@@ -108,13 +150,10 @@ async fn list(
         } else if !page.items.is_empty() {
             print_text(&page, out)?;
         }
-        match page.next.map(|next| format!("&after={}", query_value(&next))) {
+        match page.next_query(client, &after)? {
             None if listed == 0 => break "no keys under this prefix",
             None => return Ok(()),
             Some(_) if listed >= limit => break "there are more keys; raise --limit to see them",
-            Some(next) if next == after => {
-                return Err(client.bad_response("received the same page twice"));
-            }
             Some(next) => after = next,
         }
     };
@@ -190,11 +229,18 @@ fn scan_row(item: &Envelope<'_>, wide: bool) -> Vec<String> {
 
 /// Prints one envelope per line, followed by an end marker with the record count. A proxy can hide
 /// a dropped connection, so only the marker proves that the export is complete.
-pub(crate) async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
-    if prefix.is_strong() {
+pub(crate) async fn export(
+    client: &Client,
+    prefix: &Prefix,
+    at: AtOption,
+    out: &mut Output<'_>,
+) -> Result {
+    if at.at.is_some() && prefix.as_str().is_empty() {
+        notice("keys under strong/ have no past, and are left out");
+    } else if at.at.is_none() && prefix.is_strong() {
         notice("exporting this node's copy of the strong keys, which can lag behind the voters");
     }
-    let mut result = copy_export(client, prefix, out).await;
+    let mut result = copy_export(client, prefix, at, out).await;
     // A node cannot say why it has cut off a stream, but it would refuse a new request too.
     let probe = prefix_path("scan", prefix) + "?limit=1&consistency=local";
     let probe = NodeRequest::for_this_node(Method::GET, &probe);
@@ -208,10 +254,16 @@ pub(crate) async fn export(client: &Client, prefix: &Prefix, out: &mut Output<'_
     result
 }
 
-async fn copy_export(client: &Client, prefix: &Prefix, out: &mut Output<'_>) -> Result {
+async fn copy_export(
+    client: &Client,
+    prefix: &Prefix,
+    at: AtOption,
+    out: &mut Output<'_>,
+) -> Result {
     // `exact` ensures that importing the output restores the same bytes. An export must also work
     // when the quorum is lost.
-    let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true&consistency=local";
+    let path = prefix_path("scan", prefix) + "?values=true&exact=true&end=true";
+    let path = if at.at.is_some() { at.append_to(path) } else { path + "&consistency=local" };
     let mut response = client.send(NodeRequest::get(&path).header(ACCEPT, NDJSON)).await?;
     if !header_text(&response, CONTENT_TYPE).is_some_and(|text| text.starts_with(NDJSON)) {
         return Err(client.bad_response("expected one record per line"));
@@ -388,7 +440,9 @@ mod tests {
             format!("HTTP/1.1 200 OK\r\n{headers}Connection: close\r\n\r\n{body}{ending}").into()
         });
         let prefix = Prefix::all();
-        let ended = run(Format::Text, async |out| export(&node.client(), &prefix, out).await);
+        let ended = run(Format::Text, async |out| {
+            export(&node.client(), &prefix, AtOption::default(), out).await
+        });
         let request = &node.requests()[0];
         assert_eq!(request.line, "GET /scan/?values=true&exact=true&end=true&consistency=local");
         assert!(request.has("accept: application/x-ndjson"));
@@ -442,8 +496,9 @@ mod tests {
         let cut = format!("{head}Transfer-Encoding: chunked\r\n\r\n4\r\n{{ }}\n\r\n");
         let node = Canned::new(move |_| cut.clone().into_bytes());
         let prefix = Prefix::all();
-        let (text, ended) =
-            run(Format::Text, async |out| export(&node.client(), &prefix, out).await);
+        let (text, ended) = run(Format::Text, async |out| {
+            export(&node.client(), &prefix, AtOption::default(), out).await
+        });
         let error = ended.expect_err("cut");
         assert_eq!((text.as_str(), error.exit_code()), ("{ }\n", 3));
         assert!(error.to_string().contains("1 record,"), "{error}");
@@ -453,8 +508,9 @@ mod tests {
     fn an_export_must_have_one_record_per_line() {
         let node = Canned::new(|_| response("200 OK", "Content-Type: application/json\r\n", "{}"));
         let prefix = Prefix::all();
-        let (text, ended) =
-            run(Format::Text, async |out| export(&node.client(), &prefix, out).await);
+        let (text, ended) = run(Format::Text, async |out| {
+            export(&node.client(), &prefix, AtOption::default(), out).await
+        });
         assert_eq!((text.as_str(), ended.map_err(|e| e.exit_code())), ("", Err(3)));
     }
 }

@@ -1,23 +1,26 @@
 //! The `superseded` command, which lists and resolves writes that lost a merge.
 //!
-//! Resolving is an ordinary swap against the winning version, so it never overwrites a later write.
+//! Resolving is a swap that also removes the report, so it never overwrites a later write.
 
 use std::ffi::OsString;
 use std::io;
 
 use clap::Args;
 use reqwest::Method;
+use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
 use super::cas::{OwnedSwap, expect_version};
 use super::listing::{PAGE_ITEMS_MAX, PrefixArg, RawPage};
-use super::write::{TtlArg, TtlOption, WaitOption, parse_uuid, read_typed_value, with_charset};
+use super::merge::{NOT_MERGEABLE, merge};
+use super::write::{TtlArg, TtlOption, parse_uuid, read_typed_value, with_charset};
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path, prefix_path, query_value};
 use crate::error::{CliError, Result};
 use crate::notice;
-use crate::output::envelope::{EnvelopeExt, or_dash, preview_chars, short_time};
-use crate::output::{Grid, Output, format_size};
+use crate::output::envelope::{EnvelopeExt, or_dash, preview, preview_chars, short_time};
+use crate::output::{Grid, Output, format_size, short_id};
 use kvs_client::api::manifest::is_head;
+use kvs_client::api::reports::Resolved;
 use kvs_client::api::{Envelope, SupersededItem};
 use kvs_core::model::{ContentType, Key, Prefix, quoted};
 
@@ -30,12 +33,15 @@ Examples:
   kvs superseded --resolve app/name                    compare the lost and winning writes
   kvs superseded --resolve app/name --get lost > mine  save the lost value to a file
   kvs superseded --resolve app/name --keep lost        restore the lost value
-  kvs superseded --resolve app/name --keep @merged     store a value you merged by hand
+  kvs superseded --resolve app/name --keep merged      keep both sides' changes to a JSON value
+  kvs superseded --resolve app/name --keep @mine       store a value you merged by hand
   kvs superseded --resolve app/name --dismiss          discard the lost write
 
-When two nodes write the same key concurrently, one of the writes loses in the merge. Only the node
-that accepted that write reports it, so check each member that your clients write to. Sites send
-their lost-write reports to the cluster, so you can resolve their conflicts on any member.
+When two nodes write the same key concurrently, one of the writes loses in the merge. Every member
+lists the reports of all members and sites. Only a `let_go` report stays on the member that made it.
+
+A report's base is the last version that both sides had. `merged` is the current value plus the lost
+write's changes to the base. If both sides have changed a field, it names the field and fails.
 
 Values in the CAUSAL column:
   concurrent  the winning write was made without seeing the lost one
@@ -47,9 +53,10 @@ Values in the CAUSAL column:
 A site's report is `unverified` if the site may not write the key, or was removed. Such a report
 could be forged, so you can read and dismiss it, but not use --keep.
 
---keep only succeeds if the key is still at the winning version. If it has changed, review the
-new version and pass it with --expect-uuid. Both --keep and --dismiss remove the report. The
-oldest reports are dropped once they exceed `storage.superseded_bytes_max`.";
+Except with `merged`, --keep only succeeds if the key is still at the winning version. If it has
+changed, review the new version and pass it with --expect-uuid. Both --keep and --dismiss remove the
+report. If the reports exceed `storage.superseded_bytes_max`, their largest values are dropped, and
+then the oldest reports.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -68,14 +75,15 @@ pub(crate) struct SupersededArgs {
         conflicts_with_all = ["prefix", "limit"]
     )]
     resolve: Option<Key>,
-    /// Select a specific lost write instead of the latest
+    /// Select a specific lost write instead of the latest. The list shows its UUID with --wide
     #[arg(long, value_name = "UUID", requires = "resolve", value_parser = parse_uuid)]
     lost: Option<Uuid>,
-    /// Print the lost or the winning value, byte for byte
+    /// Print one of the values, byte for byte
     #[arg(long, value_name = "WHICH", requires = "resolve", conflicts_with = "keep")]
-    get: Option<ConflictSide>,
-    /// Value to store: `lost`, `winner`, `@FILE` to read a file, or `-` to read standard input
-    #[arg(long, value_name = "lost|winner|@FILE|-", requires = "resolve")]
+    get: Option<Choice>,
+    /// Value to store: `lost`, `winner`, `merged`, `@FILE` to read a file, or `-` to read
+    /// standard input
+    #[arg(long, value_name = "lost|winner|merged|@FILE|-", requires = "resolve")]
     #[arg(value_parser = parse_keep)]
     keep: Option<Keep>,
     /// Remove the lost-write report and leave the key as it is
@@ -92,34 +100,48 @@ pub(crate) struct SupersededArgs {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-enum ConflictSide {
+enum Choice {
     Lost,
     Winner,
+    Base,
+    Merged,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Keep {
-    Side(ConflictSide),
+    Choice(Choice),
     /// `@FILE` or `-`, as for `kvs put`.
     Value(OsString),
 }
 
 fn parse_keep(text: &str) -> Result<Keep, String> {
     match text {
-        "lost" => Ok(Keep::Side(ConflictSide::Lost)),
-        "winner" => Ok(Keep::Side(ConflictSide::Winner)),
+        "lost" => Ok(Keep::Choice(Choice::Lost)),
+        "winner" => Ok(Keep::Choice(Choice::Winner)),
+        "merged" => Ok(Keep::Choice(Choice::Merged)),
         "-" => Ok(Keep::Value(text.into())),
         _ if text.starts_with('@') => Ok(Keep::Value(text.into())),
-        _ => Err("expected `lost`, `winner`, `@FILE` or `-`".to_owned()),
+        _ => Err("expected `lost`, `winner`, `merged`, `@FILE` or `-`".to_owned()),
     }
 }
 
-fn write_of<'a>(report: &'a SupersededItem<'a>, side: ConflictSide) -> Result<&'a Envelope<'a>> {
-    let write = match side {
-        ConflictSide::Lost => Some(&report.lost),
-        ConflictSide::Winner => report.winner.as_ref(),
+/// Returns the write that was chosen, or `None` for the merge, which nobody has written.
+fn write_of<'a>(
+    report: &'a SupersededItem<'a>,
+    choice: Choice,
+) -> Result<Option<&'a Envelope<'a>>> {
+    let write = match (choice, &report.base) {
+        (Choice::Merged, _) => return Ok(None),
+        (Choice::Lost, _) => Ok(&report.lost),
+        (Choice::Winner, _) => {
+            report.winner.as_ref().ok_or("the node does not know which write won")
+        }
+        (Choice::Base, Some(base)) => {
+            base.as_ref().ok_or("there is no base: both sides created the key")
+        }
+        (Choice::Base, None) => Err("the base is unknown"),
     };
-    write.ok_or_else(|| CliError::usage("the node does not know which write won"))
+    write.map(Some).map_err(CliError::usage)
 }
 
 /// Returns the version the key had right after the merge, or `None` if it had no value.
@@ -127,26 +149,46 @@ fn winning_uuid(report: &SupersededItem<'_>) -> Option<Uuid> {
     report.winner.as_ref().filter(|winner| !winner.deleted).map(|winner| winner.uuid)
 }
 
+/// Returns the key's envelope as JSON, or `None` if it has no value.
+async fn read_current(client: &Client, key: &Key) -> Result<Option<Vec<u8>>> {
+    match client.get(&(key_path("kv", key) + "?format=envelope&exact=true")).await {
+        Err(error) if error.status() == Some(404) => Ok(None),
+        body => body.map(Some),
+    }
+}
+
+/// Returns the merge with the current version, and that version's uuid.
+async fn merged(
+    client: &Client,
+    report: &SupersededItem<'_>,
+) -> Result<((Vec<u8>, ContentType), Option<Uuid>)> {
+    let body = read_current(client, &report.key).await?;
+    let current = body.as_deref().map(|body| client.parse::<Envelope<'_>>(body)).transpose()?;
+    Ok((merge(client, report, current.as_ref()).await?, current.map(|it| it.uuid)))
+}
+
 async fn value_of(
     report: &SupersededItem<'_>,
     client: &Client,
     key: &Key,
-    side: ConflictSide,
+    choice: Choice,
 ) -> Result<(Vec<u8>, ContentType)> {
-    let write = write_of(report, side)?;
-    let bytes = match (write.bytes(), side) {
+    let Some(write) = write_of(report, choice)? else { return Ok(merged(client, report).await?.0) };
+    let bytes = match write.bytes() {
         _ if write.deleted => {
             return Err(CliError::usage("this write is a delete and has no value"));
         }
-        (Some(bytes), _) => bytes.to_vec(),
-        (None, ConflictSide::Lost) => {
-            return Err(CliError::usage("this value was corrupted on disk and cannot be read"));
-        }
+        Some(bytes) => bytes.to_vec(),
         // Reports omit large winning values, so read it from the key.
-        (None, ConflictSide::Winner) => {
+        None if choice == Choice::Winner => {
             let request = NodeRequest::get(&key_path("kv", key)).if_uuid(Some(write.uuid));
             let response = client.send(request).await;
             client.read_value(response.map_err(|error| explain_conflict(key, error))?).await?
+        }
+        None => {
+            return Err(CliError::usage(
+                "the report no longer has this value: it was dropped to save space, or is damaged",
+            ));
         }
     };
     Ok((bytes, write.media_type().unwrap_or_else(ContentType::octet_stream)))
@@ -157,14 +199,14 @@ pub(crate) async fn superseded(
     args: SupersededArgs,
     out: &mut Output<'_>,
 ) -> Result {
-    // Only the node that has accepted a lost write has its report.
-    let client = &client.pinned_if(true);
     let Some(key) = &args.resolve else { return list(client, &args, out).await };
     if args.life.ttl.is_some() && args.keep.is_none() {
         return Err(CliError::usage("--ttl requires --keep"));
     }
     let json = find_report(client, key, args.lost).await?;
     let report: SupersededItem<'_> = client.parse(&json)?;
+    // Another node may not have this report, or may have another version of the key.
+    let client = &client.pinned_if(true);
     match (args.get, &args.keep) {
         (Some(side), _) => {
             let (bytes, content_type) = value_of(&report, client, key, side).await?;
@@ -180,17 +222,19 @@ pub(crate) async fn superseded(
         }),
         (None, Some(keep)) => {
             let swap = resolving_swap(client, key, &report, keep, &args).await?;
-            let sent = swap.send(client, key, WaitOption::default(), "resolved", out).await;
-            sent.map_err(|error| explain_conflict(key, error))?;
-            dismiss(client, &report).await.map(drop).map_err(|error| {
-                error.context(|error| {
-                    format!("the key was written, but its report remains: {error}")
-                })
-            })
+            let request = NodeRequest::write_key(Method::POST, &path_of("resolve", &report), key)
+                .header(CONTENT_TYPE, ContentType::json().as_str());
+            let sent = client.fetch(request.body(swap.body()?), RESPONSE_TIMEOUT).await;
+            let body = sent.map_err(|error| explain_conflict(key, error))?;
+            let Resolved { written } = client.parse(&body)?;
+            let remark = if written { "" } else { ", which already had this value" };
+            out.json_or_text(&body, &format!("resolved {key}{remark}"))
         }
         (None, None) if args.dismiss => {
             let text = format!("dismissed the lost write {}", report.lost.uuid);
-            out.json_or_text(dismiss(client, &report).await?, &text)
+            let request =
+                NodeRequest::for_this_node(Method::DELETE, &path_of("superseded", &report));
+            out.json_or_text(client.fetch(request, RESPONSE_TIMEOUT).await?, &text)
         }
         (None, None) if out.is_json() => out.json(&json),
         (None, None) => print_report(client, key, &report, out).await,
@@ -206,10 +250,11 @@ fn unverified_warning(report: &SupersededItem<'_>) -> String {
     )
 }
 
-async fn dismiss(client: &Client, report: &SupersededItem<'_>) -> Result<Vec<u8>> {
-    let mut path = format!("{}?uuid={}", key_path("superseded", &report.key), report.lost.uuid);
+/// The path that names this report under `route`.
+fn path_of(route: &str, report: &SupersededItem<'_>) -> String {
+    let mut path = format!("{}?uuid={}", key_path(route, &report.key), report.lost.uuid);
     path.extend(report.site.as_ref().map(|site| format!("&site={}", query_value(site))));
-    client.fetch(NodeRequest::for_this_node(Method::DELETE, &path), RESPONSE_TIMEOUT).await
+    path
 }
 
 /// Calls `each` for every page of reports, up to `limit` reports. Returns how many there were.
@@ -225,8 +270,9 @@ async fn for_each_page(
     let mut since = String::new();
     while listed < limit {
         let size = (limit - listed).min(PAGE_ITEMS_MAX);
-        let body =
-            client.get_from_this_node(&format!("{path}?exact=true&limit={size}{since}")).await?;
+        // A cursor only means something to the node that gave it.
+        let client = &client.pinned_if(!since.is_empty());
+        let body = client.get(&format!("{path}?exact=true&limit={size}{since}")).await?;
         let page: RawPage<'_> = client.parse(&body)?;
         each(&page)?;
         listed += page.items.len() as u64;
@@ -246,68 +292,73 @@ async fn for_each_page(
 
 async fn list(client: &Client, args: &SupersededArgs, out: &mut Output<'_>) -> Result {
     let wide = out.is_wide();
-    let columns =
-        ["KEY", "SITE", "LOST", "MERGED", "CAUSAL", "SIZE", "TXN", "WINNER", "WON BY", "VALUE"];
-    let new_grid = |has_sites| {
-        Grid::new(&columns)
-            .show_columns_if(has_sites, &["SITE"])
-            .show_columns_if(wide, &["TXN", "WINNER", "WON BY"])
-            .right_align(&["SIZE"])
-            .never_truncate(&["LOST", "MERGED"])
-    };
-    let mut grid = new_grid(false);
-    let mut has_sites = false;
+    let columns = [
+        "KEY", "LOST BY", "WON BY", "REPORTER", "MERGED", "CAUSAL", "SIZE", "LOST", "WINNER",
+        "TXN", "BASE", "VALUE",
+    ];
+    let mut grid = Grid::new(&columns)
+        .show_columns_if(wide, &["LOST", "WINNER", "TXN", "BASE"])
+        .right_align(&["SIZE"])
+        .never_truncate(&["REPORTER", "MERGED"]);
     let listed = for_each_page(client, &args.under.prefix, args.limit, |page| {
         let items: Vec<SupersededItem<'_>> = page.parse(client)?;
-        if !has_sites && items.iter().any(|item| item.site.is_some()) {
-            grid = new_grid(true);
-            has_sites = true;
-        }
         if page.truncated {
             out.flush()?;
-            let dropped = "older reports were dropped to stay within storage.superseded_bytes_max";
-            let held = if has_sites {
-                "a site has more reports, which follow as you resolve these, or "
-            } else {
-                ""
-            };
-            notice(&format!("{held}{dropped}"));
+            notice(
+                "some reports are missing: older ones were dropped to stay within \
+                 storage.superseded_bytes_max, or a site has more, which follow as you resolve these",
+            );
         }
         if page.items.is_empty() {
             Ok(())
         } else if out.is_json() {
             page.print_json(out)
         } else {
-            out.table(&mut grid, &items.into_iter().map(|item| row(item, wide)).collect::<Vec<_>>())
+            out.table(&mut grid, &items.iter().map(|item| row(item, wide)).collect::<Vec<_>>())
         }
     });
     if listed.await? == 0 && !out.is_json() {
-        notice("this node has no superseded writes under this prefix");
+        notice("no superseded writes under this prefix");
     }
     Ok(())
 }
 
-fn row(item: SupersededItem<'_>, wide: bool) -> Vec<String> {
-    let SupersededItem { key, lost, winner, causal, txn, at, site, unverified } = item;
+fn row(item: &SupersededItem<'_>, wide: bool) -> Vec<String> {
+    let SupersededItem { key, lost, winner, causal, txn, at, site, member, .. } = item;
+    let chars_max = preview_chars(wide, PREVIEW_CHARS_MAX);
     vec![
         key.to_string(),
-        or_dash(site) + if unverified { " (unverified)" } else { "" },
-        lost.uuid.to_string(),
-        short_time(&at, wide),
-        causal.into(),
+        writer(lost, item.lost_by.as_deref()),
+        or_dash(winner.as_ref().map(|winner| writer(winner, item.won_by.as_deref()))),
+        or_dash(site.as_ref().or(member.as_ref()))
+            + if item.unverified { " (unverified)" } else { "" },
+        short_time(at, wide),
+        causal.to_string(),
         or_dash(lost.size.map(format_size)),
-        or_dash(txn),
+        lost.uuid.to_string(),
         or_dash(winner.as_ref().map(|winner| winner.uuid)),
-        or_dash(winner.as_ref().map(|winner| winner.origin)),
-        lost.preview(preview_chars(wide, PREVIEW_CHARS_MAX)),
+        or_dash(*txn),
+        describe_base(item, chars_max),
+        lost.preview(chars_max),
     ]
+}
+
+/// Names the node that has accepted a write. One whose name is unknown goes by its id.
+fn writer(write: &Envelope<'_>, name: Option<&str>) -> String {
+    name.unwrap_or(short_id(&write.origin.to_string())).to_owned()
+}
+
+fn describe_base(report: &SupersededItem<'_>, chars_max: usize) -> String {
+    match &report.base {
+        Some(Some(base)) => base.preview(chars_max),
+        Some(None) => "(no value)".to_owned(),
+        None => "(unknown)".to_owned(),
+    }
 }
 
 /// Returns the JSON of the report for the lost write `uuid`, or of the latest report for `key`.
 async fn find_report(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<Vec<u8>> {
-    // The prefix `a/b` does not match the key `a/b`, so search its parent.
-    let parent = key.as_str().rsplit_once('/').map_or("", |(parent, _)| parent);
-    let prefix = Prefix::parse(parent).unwrap_or_else(|_| Prefix::all());
+    let prefix = Prefix::parse(key.as_str()).map_err(CliError::usage)?;
     let mut found = None;
     let mut has_verified = false;
     for_each_page(client, &prefix, None, |page| {
@@ -325,59 +376,54 @@ async fn find_report(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<V
     found.ok_or_else(|| CliError::Failed {
         code: "no_report",
         message: format!(
-            "{} has no such superseded write for key {}; each node only reports writes it \
-             accepted, so try `kvs superseded` on the others with --url",
-            client.url(),
+            "key {} has no such superseded write; it may have been resolved already",
             quoted(key.as_str())
         ),
     })
 }
 
-/// Prints both writes, and the current version if the key has changed since the merge.
+/// Prints both writes and their base, the current version if the key has changed since, and the merge.
 async fn print_report(
     client: &Client,
     key: &Key,
     report: &SupersededItem<'_>,
     out: &mut Output<'_>,
 ) -> Result {
-    let body = match client.get(&(key_path("kv", key) + "?format=envelope&exact=true")).await {
-        Err(error) if error.status() == Some(404) => None,
-        body => Some(body?),
-    };
+    let body = read_current(client, key).await?;
     let current = body.as_deref().map(|body| client.parse::<Envelope<'_>>(body)).transpose()?;
     let wide = out.is_wide();
-    let row = |which: &str, write: &Envelope<'_>| {
-        let value = write.preview(preview_chars(wide, PREVIEW_CHARS_MAX));
-        let uuid = write.uuid.to_string();
+    let chars_max = preview_chars(wide, PREVIEW_CHARS_MAX);
+    let row = |which: &str, write: &Envelope<'_>, by: String| {
         let time = short_time(&write.timestamp.rfc3339(), wide);
-        vec![
-            which.to_owned(),
-            uuid,
-            time,
-            write.origin.to_string(),
-            or_dash(write.size.map(format_size)),
-            value,
-        ]
+        let size = or_dash(write.size.map(format_size));
+        vec![which.to_owned(), by, write.uuid.to_string(), time, size, write.preview(chars_max)]
     };
-    let mut rows = vec![row("lost", &report.lost)];
-    rows.extend(report.winner.as_ref().map(|winner| row("winner", winner)));
+    let bare = |which, value: &str| [which, "-", "-", "-", "-", value].map(str::to_owned).to_vec();
+    let mut rows = vec![match &report.base {
+        Some(Some(base)) => row("base", base, "-".to_owned()),
+        _ => bare("base", &describe_base(report, chars_max)),
+    }];
+    rows.push(row("lost", &report.lost, writer(&report.lost, report.lost_by.as_deref())));
+    let winner = report.winner.as_ref();
+    rows.extend(winner.map(|it| row("winner", it, writer(it, report.won_by.as_deref()))));
     let unchanged = current.as_ref().map(|current| current.uuid) == winning_uuid(report);
-    let expect = match current {
+    let expect = match &current {
         _ if unchanged => String::new(),
         Some(current) => {
-            rows.push(row("now", &current));
+            rows.push(row("now", current, "-".to_owned()));
             format!(" --expect-uuid {}", current.uuid)
         }
         None => {
-            rows.push(["now", "-", "-", "-", "-", "(no value)"].map(str::to_owned).to_vec());
+            rows.push(bare("now", "(no value)"));
             " --expect-absent".to_owned()
         }
     };
-    let grid = Grid::new(&["WHICH", "UUID", "TIME", "ORIGIN", "SIZE", "VALUE"]);
-    out.table(
-        &mut grid.right_align(&["SIZE"]).never_truncate(&["UUID"]).shorten_ids(&["ORIGIN"]),
-        &rows,
-    )?;
+    let merged = merge(client, report, current.as_ref()).await;
+    if let Ok((bytes, _)) = &merged {
+        rows.push(bare("merged", &preview(Some(bytes), false, chars_max)));
+    }
+    let grid = Grid::new(&["WHICH", "BY", "UUID", "TIME", "SIZE", "VALUE"]);
+    out.table(&mut grid.right_align(&["SIZE"]).shorten_ids(&["UUID"]), &rows)?;
     out.flush()?;
     if report.unverified {
         notice(&unverified_warning(report));
@@ -392,10 +438,16 @@ async fn print_report(
         );
         return Ok(());
     }
+    let command = format!("kvs superseded --resolve {}", quoted(key.as_str()));
+    match merged {
+        Ok(_) => notice(&format!("to keep the changes of both, run: {command} --keep merged")),
+        // Most values are not JSON, and the table shows the other reasons.
+        Err(error) if error.code() == NOT_MERGEABLE => {}
+        Err(error) => notice(&format!("cannot merge: {error}")),
+    }
     notice(&format!(
-        "to resolve, run: kvs superseded --resolve {} --keep lost{expect} (or keep `winner` \
-         or `@FILE`, or --dismiss); use --get lost or --get winner to see a full value",
-        quoted(key.as_str())
+        "to choose a value, run: {command} --keep lost{expect} (or keep `winner` or `@FILE`, or \
+         --dismiss); use --get with lost, winner or base to see a full value"
     ));
     Ok(())
 }
@@ -413,7 +465,15 @@ async fn resolving_swap(
     let expected = expect_version(uuid);
     let ttl = args.life.ttl;
     match keep {
-        Keep::Side(side) if write_of(report, *side)?.deleted => {
+        Keep::Choice(Choice::Merged) => {
+            let ((bytes, content_type), current) = merged(client, report)
+                .await
+                .map_err(|error| error.context(|why| format!("nothing was written: {why}")))?;
+            let expected = if expects_winner { expect_version(current) } else { expected };
+            let swap = OwnedSwap::of_bytes(expected, &bytes, &content_type);
+            Ok(swap.with_ttl(ttl.or(Some(TtlOption::Keep))))
+        }
+        Keep::Choice(side) if write_of(report, *side)?.is_some_and(|write| write.deleted) => {
             if expected.absent {
                 Err(CliError::usage("the key is already deleted; use --dismiss to accept that"))
             } else if ttl.is_some() {
@@ -422,10 +482,10 @@ async fn resolving_swap(
                 Ok(OwnedSwap::of_delete(expected))
             }
         }
-        Keep::Side(side) => {
+        Keep::Choice(side) => {
             let (bytes, content_type) = value_of(report, client, key, *side).await?;
             // Rewriting the current value should not clear its expiry.
-            let same = (*side == ConflictSide::Winner && expects_winner).then_some(TtlOption::Keep);
+            let same = (*side == Choice::Winner && expects_winner).then_some(TtlOption::Keep);
             Ok(OwnedSwap::of_bytes(expected, &bytes, &content_type).with_ttl(ttl.or(same)))
         }
         Keep::Value(value) => {
@@ -484,6 +544,7 @@ mod tests {
 
     fn report(key: &str, lost: &Value, winner: &Value) -> Value {
         let mut report = json!({"key": key, "lost": envelope(LOST, lost),
+            "lost_by": "shop", "member": "n1",
             "winner": null, "causal": "concurrent", "at": "2023-11-14T22:13:20.000500Z"});
         if winner.is_object() {
             report["winner"] = envelope(WINNER, winner);
@@ -522,14 +583,13 @@ mod tests {
                     Some(uuid) => response("200 OK", "", &envelope(uuid, &value("9")).to_string()),
                     None => response("404 Not Found", "", r#"{"code":"key_not_found"}"#),
                 },
-                line if line == format!("DELETE /superseded/a/b%20c?uuid={LOST}") => {
-                    response("200 OK", "", r#"{"deleted":1}"#)
-                }
                 "GET /kv/a/b%20c" => response("200 OK", "", "whole"),
-                "POST /cas/a/b%20c" if status.starts_with("412") => {
+                line if line.starts_with("POST /resolve/") && status.starts_with("412") => {
                     response(status, "", &conflict("null"))
                 }
-                "POST /cas/a/b%20c" => response(status, "", &version("a/b c", "")),
+                line if line == format!("POST /resolve/a/b%20c?uuid={LOST}") => {
+                    response(status, "", r#"{"written":true}"#)
+                }
                 _ => response("500 Oops", "", ""),
             }
         })
@@ -585,8 +645,9 @@ mod tests {
         let (text, ended) = ran(&node, args(), Format::Text);
         assert!(ended.is_ok(), "{ended:?}");
         let rows: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
-        assert_eq!(rows[0], ["KEY", "LOST", "MERGED", "CAUSAL", "SIZE", "VALUE"]);
-        assert_eq!(rows[1], ["a/x", LOST, "2023-11-14T22:13:20Z", "concurrent", "1", "B", "0"]);
+        assert_eq!(rows[0].join(" "), "KEY LOST BY WON BY REPORTER MERGED CAUSAL SIZE VALUE");
+        let row = format!("a/x shop {} n1 2023-11-14T22:13:20Z concurrent 1 B 0", short_id(ORIGIN));
+        assert_eq!(rows[1].join(" "), row);
         assert_eq!(rows[2][..2], ["a/b", "c"]);
         assert_eq!(node.requests()[0].line, "GET /superseded/a?exact=true&limit=1000");
         let (text, _) = run(Format::Text, async |out| {
@@ -594,7 +655,7 @@ mod tests {
             superseded(&node.client(), args(), out).await
         });
         let wide: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
-        assert_eq!(wide[1][6..9], [UUID, WINNER, ORIGIN], "{text}");
+        assert_eq!(wide[1][8..12], [LOST, WINNER, UUID, "(unknown)"], "{text}");
         let (text, ended) = ran(&node, args(), Format::Json);
         assert!(ended.is_ok());
         let lines: Vec<Value> = text.lines().map(|l| serde_json::from_str(l).unwrap()).collect();
@@ -610,22 +671,23 @@ mod tests {
         let (text, ended) = ran(&node, resolving(), Format::Text);
         assert!(ended.is_ok(), "{ended:?}");
         let rows: Vec<Vec<&str>> = text.lines().map(|l| l.split_whitespace().collect()).collect();
-        assert_eq!(rows.len(), 4, "{text}");
-        assert_eq!((rows[1][0], rows[1][1], *rows[1].last().unwrap()), ("lost", LOST, "mine"));
-        assert_eq!((rows[2][0], rows[2][1], *rows[2].last().unwrap()), ("winner", WINNER, "2"));
-        assert_eq!((rows[3][0], rows[3][1], *rows[3].last().unwrap()), ("now", LATER, "9"));
+        let shown: Vec<_> =
+            rows[1..].iter().map(|it| (it[0], it[2], *it.last().unwrap())).collect();
+        let base = ("base", "-", "(unknown)");
+        assert_eq!(
+            shown,
+            [base, ("lost", LOST, "mine"), ("winner", WINNER, "2"), ("now", LATER, "9")]
+        );
+        assert_eq!(node.requests()[0].line, "GET /superseded/a/b%20c?exact=true&limit=1000");
         let (text, _) = ran(&node, resolving(), Format::Json);
         assert_eq!(serde_json::from_str::<Value>(&text).unwrap()["lost"]["uuid"], LOST);
         let get =
             |side| ran(&node, SupersededArgs { get: Some(side), ..resolving() }, Format::Text).0;
-        assert_eq!(
-            (get(ConflictSide::Lost).as_str(), get(ConflictSide::Winner).as_str()),
-            ("mine", "2")
-        );
+        assert_eq!((get(Choice::Lost).as_str(), get(Choice::Winner).as_str()), ("mine", "2"));
         assert!(swaps(&node).is_empty());
         let other = SupersededArgs { resolve: Key::parse("a/none").ok(), ..args() };
         let error = ran(&node, other, Format::Text).1.expect_err("no such report");
-        assert!(error.exit_code() == 1 && error.to_string().contains("--url"), "{error}");
+        assert!(error.exit_code() == 1 && error.code() == "no_report", "{error}");
     }
 
     #[test]
@@ -639,7 +701,7 @@ mod tests {
         );
         let (text, ended) = kept(&node, "lost");
         assert!(ended.is_ok(), "{ended:?}");
-        assert_eq!(text, format!("resolved a/b c  uuid={UUID}  timestamp=7\n"));
+        assert_eq!(text, "resolved a/b c\n");
         assert!(kept(&node, "winner").1.is_ok());
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("merged.json");
@@ -683,7 +745,7 @@ mod tests {
         assert_eq!(swaps(&won), [swap]);
         let error = kept(&won, "winner").1.expect_err("nothing to write");
         assert_eq!(error.exit_code(), 2);
-        let get = SupersededArgs { get: Some(ConflictSide::Winner), ..resolving() };
+        let get = SupersededArgs { get: Some(Choice::Winner), ..resolving() };
         assert!(ran(&won, get, Format::Text).1.is_err());
     }
 
@@ -706,7 +768,7 @@ mod tests {
     fn a_write_whose_winner_is_not_known_is_written_again_where_the_key_has_no_value() {
         let node = node(&value("1"), &Value::Null, None, "200 OK");
         let (text, ended) = ran(&node, resolving(), Format::Text);
-        assert!(ended.is_ok() && text.lines().count() == 2, "{ended:?} {text}");
+        assert!(ended.is_ok() && text.lines().count() == 3, "{ended:?} {text}");
         assert!(kept(&node, "lost").1.is_ok());
         let swap = json!({"expected": {"absent": true}, "data_base64": "MQ==",
             "content_type": "application/json"});

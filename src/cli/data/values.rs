@@ -10,7 +10,7 @@ use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
-use super::listing::ConsistencyOption;
+use super::listing::{AtOption, ConsistencyOption};
 use super::write::{
     Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, read_json, send_and_describe,
     send_write, warn_if_written,
@@ -35,6 +35,20 @@ const PUT_HELP: &str = r#"Examples:
 --if-absent and --if-uuid are only checked on the node you connect to ("scope": "local" in the
 response). If you rely on them, send all writes for a key to the same node, or use a key under
 strong/."#;
+
+#[derive(Debug, Default, Args)]
+#[command(mut_arg("at", |it| it.conflicts_with_all(["wait", "consistency"])))]
+pub(crate) struct Get {
+    /// Keys, e.g. `app/name`. If there are several, each value is followed by a newline
+    #[arg(value_name = "KEY", value_parser = Key::parse, required = true)]
+    keys: Vec<Key>,
+    #[command(flatten)]
+    at: AtOption,
+    #[command(flatten)]
+    wait: WaitOption,
+    #[command(flatten)]
+    consistency: ConsistencyOption,
+}
 
 #[derive(Debug, Args)]
 #[command(after_help = PUT_HELP)]
@@ -93,7 +107,7 @@ pub(crate) struct Del {
 }
 
 /// Runs `action` on each key. Like `cat` and `rm`, it continues past missing keys and then fails.
-/// It also continues past a write that lacks its copies.
+/// It also continues past a write that lacks its copies, and a key whose past is unknown.
 async fn for_each_key(
     keys: &[Key],
     out: &mut Output<'_>,
@@ -103,7 +117,11 @@ async fn for_each_key(
     for key in keys {
         match action(key, out).await {
             Err(error)
-                if keys.len() > 1 && matches!(error.code(), "key_not_found" | "too_few_copies") =>
+                if keys.len() > 1
+                    && matches!(
+                        error.code(),
+                        "key_not_found" | "too_few_copies" | "past_unknown"
+                    ) =>
             {
                 // A closed pipe must not hide this failure.
                 let _ = out.flush();
@@ -116,30 +134,20 @@ async fn for_each_key(
     if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
 }
 
-pub(crate) async fn get_all(
-    client: &Client,
-    keys: &[Key],
-    wait: WaitOption,
-    consistency: &ConsistencyOption,
-    out: &mut Output<'_>,
-) -> Result {
+pub(crate) async fn get_all(client: &Client, args: &Get, out: &mut Output<'_>) -> Result {
+    let keys = &args.keys;
     let needs_newline = keys.len() > 1 && !out.is_json() && !out.is_terminal();
     for_each_key(keys, out, async |key, out| {
-        get(client, key, wait, consistency, out).await?;
+        get(client, key, args, out).await?;
         if needs_newline { out.line("") } else { Ok(()) }
     })
     .await
 }
 
-async fn get(
-    client: &Client,
-    key: &Key,
-    wait: WaitOption,
-    consistency: &ConsistencyOption,
-    out: &mut Output<'_>,
-) -> Result {
+async fn get(client: &Client, key: &Key, args: &Get, out: &mut Output<'_>) -> Result {
+    let Get { at, wait, consistency, .. } = args;
     let query = if out.is_json() { "?format=envelope" } else { "" };
-    let path = consistency.append_to(wait.append_to(key_path("kv", key) + query));
+    let path = consistency.append_to(wait.append_to(at.append_to(key_path("kv", key) + query)));
     let request = NodeRequest::get(&path);
     let response = client.send_within(request, wait.timeout()).await?;
     if !out.is_json() {
@@ -406,10 +414,9 @@ mod tests {
     /// Runs `kvs get KEY`, on a terminal if that has a `width`.
     fn get_from(node: &Canned, key: &str, width: Option<u16>) -> (String, Result) {
         let key = Key::parse(key).unwrap();
-        let consistency = ConsistencyOption::default();
         run(Format::Text, async |out| {
             out.set_terminal(width, false);
-            get(&node.client(), &key, WaitOption::default(), &consistency, out).await
+            get(&node.client(), &key, &Get::default(), out).await
         })
     }
 

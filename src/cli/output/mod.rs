@@ -57,6 +57,17 @@ pub(crate) fn make_stdout_private() -> io::Result<()> {
     Ok(())
 }
 
+/// Asks a question on the terminal. Without one, the answer is no.
+pub(crate) fn ask(question: &str) -> bool {
+    let mut answer = String::new();
+    if io::stdin().is_terminal() {
+        crate::notice(&format!("{question} [y/N]"));
+        // An answer that cannot be read is a no.
+        let _ = io::stdin().read_line(&mut answer);
+    }
+    matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+}
+
 /// The destination and format for a command's results.
 pub(crate) struct Output<'a> {
     to: &'a mut dyn Write,

@@ -2,6 +2,7 @@
 
 mod absence;
 pub mod commands;
+mod conflicts;
 mod deploy;
 mod editing;
 mod export;
@@ -12,6 +13,7 @@ mod lock;
 mod mistakes;
 mod outages;
 mod refused_starts;
+pub mod revert;
 mod saved_files;
 mod secrets;
 mod strangers;

@@ -7,6 +7,7 @@ mod health;
 mod ignored;
 mod overlay;
 mod releases;
+mod rollback;
 mod rollout;
 mod sentinel;
 mod statuses;

@@ -5,6 +5,7 @@
 
 mod changed;
 pub(crate) mod ignored;
+mod prune;
 pub(crate) mod source;
 pub(crate) mod tree;
 pub(crate) mod unicode;
@@ -21,7 +22,8 @@ use tokio::sync::mpsc;
 
 use self::changed::Mismatch;
 use self::source::{InputPosition, SourceEvent};
-use super::lines::{ImportLine, ImportedLifetime};
+use super::changes;
+use super::lines::ImportLine;
 use super::write::TtlOption;
 use crate::client::retry::with_retries;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
@@ -31,7 +33,6 @@ use crate::output::{Counter, Output, format_size};
 use crate::words::count;
 use kvs_client::api::manifest::is_head;
 use kvs_client::api::{Base64, TxnOutcome, Written};
-use kvs_core::model::duration::{DURATION_MAX, DURATION_MIN};
 use kvs_core::model::{Key, Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 
@@ -46,14 +47,15 @@ const AFTER_HELP: &str = r#"Examples:
   kvs import site/ --prefix www          import the files in site/ as keys under www/
   kvs import all.ndjson                  import the output of `kvs export`
   kvs import site/ --changed             write only the files that have changed
+  kvs import site/ --prefix www --prune  also delete the keys of files that are gone
+  kvs import app.ndjson --prune=app      make app/ equal to an export of it
   echo '{"key": "a", "data": 1}' | kvs import -
 
 When importing a directory, each regular file becomes a key, with a content type based on its
 extension. Symlinks to files inside the directory are followed. Other symlinks and names starting
 with `..` are skipped, as is anything that is not world-readable unless you pass --private. `.git`
 is left out, and so is any file that .gitignore, .ignore or .kvsignore matches. Nothing is imported
-if an ignore file cannot be read, a .json file is invalid, or a file is only a Git LFS pointer. To
-also delete the keys of files that are gone, use `kvs apply`.
+if an ignore file cannot be read, a .json file is invalid, or a file is only a Git LFS pointer.
 
 In a file, each line needs `key` and one of `data`, `text` and `data_base64`. It can also have
 `content_type` and either `expires_at` or `ttl`. Version fields (`uuid`, `timestamp`, `origin`)
@@ -63,8 +65,12 @@ A manifest of `kvs apply` is skipped unless its `origin` shows that a member wro
 
 With --changed, each key is read first, so the token needs the `read` permission too. A key is
 written only if its bytes or content type differ. If only the lifetime differs, as it always does
-with a `ttl`, the key is touched and keeps its history. Keys that are not in the input are never
-deleted.
+with a `ttl`, the key is touched and keeps its history.
+
+--prune implies --changed. It reads the whole input first (up to 1 GiB), shows what would change,
+and asks before it deletes. Nothing is written if the input has an error or a file is skipped. Lines
+must end with the marker that `kvs export` writes, {"end":true,"items":COUNT}, which proves that
+none were cut off. Strong keys are never deleted, and neither is a key written after the preview.
 
 Skipped entries are listed on standard error. The import stops at the first error and keeps the
 records stored so far. To resume, run it again with the --from value in the error message."#;
@@ -94,6 +100,15 @@ pub(crate) struct Import {
     /// Write only what differs from the current value, so that unchanged keys keep their history
     #[arg(long, conflicts_with = "if_absent")]
     changed: bool,
+    /// Delete the keys under --prefix that the input lacks. If the input's keys already have their
+    /// prefix, as in an export, name it here
+    #[arg(long, value_name = "PREFIX", require_equals = true, value_parser = Prefix::parse,
+          conflicts_with_all = ["if_absent", "first_line"])]
+    #[expect(clippy::option_option, reason = "clap's form for an option with an optional value")]
+    prune: Option<Option<Prefix>>,
+    /// Do not ask before pruning. Required if standard input is not a terminal
+    #[arg(short, long, requires = "prune")]
+    yes: bool,
     /// Validate the input and show what would be imported, without writing anything
     #[arg(long, conflicts_with = "if_absent")]
     dry_run: bool,
@@ -109,7 +124,17 @@ pub(crate) async fn import(
     clock: &Clock,
     out: &mut Output<'_>,
 ) -> Result {
-    let found = source::spawn_reader(args)?;
+    let args = &Import { changed: args.changed || args.prune.is_some(), ..args.clone() };
+    let pruned = prune::scope(args)?;
+    let mut found = source::spawn_reader(args)?;
+    let (mut deletes, mut undo) = (Vec::new(), None);
+    if let Some(prefix) = pruned {
+        deletes = prune::plan(client, args, prefix, &mut found, clock, out).await?;
+        if !deletes.is_empty() && !args.dry_run {
+            // The node may keep no history.
+            undo = changes::undo_command(client, prefix).await.ok();
+        }
+    }
     let tally = if args.dry_run {
         dry_run(client, clock, args, found, out).await?
     } else {
@@ -149,7 +174,22 @@ pub(crate) async fn import(
         fields = format!(r#"{fields},"unchanged":{kept}"#);
         text = format!("{text}, {kept} unchanged");
     }
-    out.json_or_text(format!("{{{fields}}}"), &text)
+    let mut verdict = Ok(());
+    if pruned.is_some() {
+        if !args.dry_run {
+            let outcome = changes::write(client, deletes).await?;
+            verdict = outcome.check();
+            deletes = outcome.written;
+        }
+        let keys: Vec<_> = deletes.iter().map(|delete| &delete.key).collect();
+        fields = format!(r#"{fields},"deleted":{}"#, json!(keys));
+        text = format!("{text}, {} deleted", keys.len());
+    }
+    let shown = out.json_or_text(format!("{{{fields}}}"), &text).and_then(|()| {
+        undo.map_or(Ok(()), |undo| out.text_only(&format!("to undo this, run: {undo}")))
+    });
+    // The verdict comes first, because a closed pipe counts as success.
+    verdict.and(shown)
 }
 
 enum ImportOutcome {
@@ -217,7 +257,7 @@ async fn dry_run(
         && let Some(entry) = found.recv().await
     {
         let Some((place, record)) = tally.accept(entry) else { continue };
-        if let Err(at) = remaining_ttl(record.life, clock) {
+        if let Err(at) = record.life.remaining(clock) {
             tally.add(place, Ok(ImportOutcome::Expired(at)));
             continue;
         }
@@ -232,8 +272,11 @@ async fn dry_run(
             }
         }
         tally.stored += 1;
-        let size = format_size(record.value.len() as u64);
-        out.text_only(&format!("{}  {size}  {}", record.key, record.content_type))?;
+        // Pruning has a preview of its own.
+        if args.prune.is_none() {
+            let size = format_size(record.value.len() as u64);
+            out.text_only(&format!("{}  {size}  {}", record.key, record.content_type))?;
+        }
     }
     Ok(tally)
 }
@@ -299,7 +342,7 @@ async fn store(
     let difference =
         if args.changed { changed::compare(client, record).await? } else { Mismatch::Value };
     // The time that the comparison took must not be added to the lifetime.
-    let ttl = match remaining_ttl(record.life, clock) {
+    let ttl = match record.life.remaining(clock) {
         Ok(ttl) => ttl,
         Err(at) => return Ok(ImportOutcome::Expired(at)),
     };
@@ -351,19 +394,6 @@ async fn store_head(
     let body = client.fetch(request.body(txn.to_string()), RESPONSE_TIMEOUT).await?;
     let TxnOutcome { succeeded, .. } = client.parse(&body)?;
     Ok(if succeeded { ImportOutcome::Stored } else { ImportOutcome::Kept })
-}
-
-/// Returns a record's remaining TTL, if it has one, or the time at which it expired.
-fn remaining_ttl(life: ImportedLifetime, clock: &Clock) -> Result<Option<TtlOption>, Timestamp> {
-    match life {
-        ImportedLifetime::Endless => Ok(None),
-        ImportedLifetime::Ttl(ttl) => Ok(Some(ttl)),
-        // Nodes only accept a TTL between these two limits.
-        ImportedLifetime::Until(at) => match at.since(clock.now()) {
-            left if left < DURATION_MIN => Err(at),
-            left => Ok(Some(TtlOption::For(left.min(DURATION_MAX)))),
-        },
-    }
 }
 
 #[cfg(test)]

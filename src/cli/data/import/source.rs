@@ -72,10 +72,11 @@ fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
 pub(super) fn spawn_reader(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
     let (to, found) = mpsc::channel(READ_AHEAD_MAX);
     let Import { from, prefix, private, first_line, .. } = args.clone();
+    let needs_end = args.prune.is_some();
     match open(&from)? {
-        Some(input) => {
-            std::thread::spawn(move || read_lines(input, &from, &prefix, first_line, &to))
-        }
+        Some(input) => std::thread::spawn(move || {
+            read_lines(input, &from, &prefix, first_line, needs_end, &to)
+        }),
         None if first_line > 1 => {
             return Err(CliError::usage("--from cannot be used when importing a directory"));
         }
@@ -129,9 +130,10 @@ fn read_lines(
     from: &Path,
     prefix: &Prefix,
     first: u64,
+    needs_end: bool,
     to: &mpsc::Sender<SourceEvent>,
 ) {
-    let read = for_each_record(input, from, first, |line, text| {
+    let read = for_each_record(input, from, first, needs_end, |line, text| {
         let record = with_prefix(prefix, ImportLine::parse(text)?)?;
         let name = format!("line {line} (key {})", quoted(record.key.as_str()));
         let found = if is_reserved(&record.key) {
@@ -172,11 +174,13 @@ fn for_each_record(
     input: impl Read,
     from: &Path,
     first: u64,
+    needs_end: bool,
     mut each: impl FnMut(u64, &[u8]) -> Result<(), String>,
 ) -> Result<(), (u64, String)> {
     let name = if from.as_os_str() == "-" { Path::new("standard input") } else { from };
-    let mut records = 0;
+    let (mut records, mut last) = (0, 0);
     for (line, text) in numbered_lines(BufReader::new(Decoded::new(BufReader::new(input)))) {
+        last = line;
         let text = text.map_err(|error| (line, format!("{}: {error}", name.display())))?;
         // Several exports may be concatenated, each with its own mark and its own end.
         let text = without_mark(&text);
@@ -193,6 +197,11 @@ fn for_each_record(
                 }
             }
         }
+    }
+    if needs_end && records > 0 {
+        let problem = "the input has no end marker, so it may have been cut short; export it again, \
+                       or end a file of your own with the line {\"end\":true,\"items\":COUNT}";
+        return Err((last, problem.to_owned()));
     }
     Ok(())
 }

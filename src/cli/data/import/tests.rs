@@ -27,6 +27,8 @@ fn args(from: std::path::PathBuf, prefix: &str) -> Import {
         private: false,
         if_absent: false,
         changed: false,
+        prune: None,
+        yes: false,
         dry_run: false,
         first_line: 1,
     }

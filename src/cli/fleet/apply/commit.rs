@@ -1,22 +1,20 @@
 //! Writes an apply in one transaction.
 
 use bytes::Bytes;
-use reqwest::Method;
-use reqwest::header::CONTENT_TYPE;
 use serde_json::json;
 use uuid::Uuid;
 
 use super::{Pair, Wanted, conflict_error};
-use crate::client::retry::with_retries;
-use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
+use crate::client::Client;
+use crate::client::retry::send_txn;
+use crate::data::changes::comparison;
 use crate::data::txn::TXN_BYTES_MAX;
 use crate::error::{CliError, Result};
 use crate::fleet::key_of;
 use crate::output::format_size;
 use kvs_client::api::manifest::MANIFEST_HEAD;
 use kvs_client::api::{Base64, TxnOutcome, TxnResult};
-use kvs_core::model::{ContentType, Prefix, Timestamp};
-use kvs_runtime::clock::Clock;
+use kvs_core::model::{Prefix, Timestamp};
 
 /// A node may hang up on a body that it refuses if it is larger than this.
 const DRAINED_BYTES_MAX: usize = 24 << 20;
@@ -31,8 +29,7 @@ pub(super) async fn commit(
     let mut success = Vec::new();
     for pair in pairs {
         let key = key_of(prefix, pair.name.as_str())?;
-        let expected = pair.old.map_or(json!({ "absent": true }), |it| json!({ "uuid": it.uuid }));
-        compare.push(json!({ "key": key, "expected": expected }));
+        compare.push(comparison(&key, pair.old.map(|it| it.uuid)));
         match pair.new {
             None => success.push(json!({ "delete": { "key": key } })),
             // The head is always written, because its version stands for this apply.
@@ -55,12 +52,6 @@ pub(super) async fn commit(
             format_size(body.len() as u64)
         )));
     }
-    let uuid = Clock::system().uuid();
-    let send = async || {
-        let request = NodeRequest::for_this_node(Method::POST, "/txn").uuid(Some(uuid));
-        let request = request.header(CONTENT_TYPE, ContentType::json().as_str());
-        client.fetch(request.body(body.clone()), LONG_TIMEOUT).await
-    };
     let explain = |error: &CliError| match error.code() {
         "too_many_operations" => format!(
             "nothing was applied: too many files; {}",
@@ -78,7 +69,7 @@ pub(super) async fn commit(
         }
         _ => format!("{error}; it was applied either wholly or not at all, so run it again"),
     };
-    let response = with_retries(send).await.map_err(|error| error.context(explain))?;
+    let response = send_txn(client, body.clone()).await.map_err(|error| error.context(explain))?;
     let TxnOutcome { succeeded, results, .. } = client.parse(&response)?;
     if !succeeded {
         return Err(conflict_error(prefix));

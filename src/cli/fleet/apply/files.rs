@@ -19,7 +19,7 @@ use kvs_client::api::manifest::{
 use kvs_core::model::{ContentType, Key};
 
 /// All files are in memory at once.
-const TREE_BYTES_MAX: usize = 256 << 20;
+pub(super) const TREE_BYTES_MAX: usize = 256 << 20;
 
 /// Unlike an import, this skips nothing, because the sites would delete a file that was left out.
 pub(super) fn read_tree(args: &Apply) -> Result<BTreeMap<Key, Wanted>> {
@@ -115,28 +115,35 @@ fn add_tracked(args: &Apply, top: &Path, tree: &mut Tree) -> Result {
     }
 }
 
+/// Returns the commit that `dir` has checked out, if it is in a git repository.
+pub(super) fn default_label(dir: &Path) -> Option<String> {
+    let commit = git::output_of(dir, "rev-parse --short HEAD")?;
+    Some(commit + git::output_of(dir, "status --porcelain .").map_or("", |_| "-dirty"))
+}
+
+pub(super) fn default_author(dir: &Path) -> String {
+    let author = git::output_of(dir, "config user.name").or_else(|| std::env::var("USER").ok());
+    abbreviate(author.as_deref().unwrap_or("unknown"), NAME_CHARS_MAX)
+}
+
 pub(super) fn add_manifest(
-    args: &Apply,
     wanted: &mut BTreeMap<Key, Wanted>,
+    label: Option<String>,
+    author: &str,
+    restore: bool,
 ) -> Result<ManifestHead> {
     let files: FileList =
         wanted.iter().map(|(name, it)| (name.clone(), it.listed.clone())).collect();
     let parts = split_list(&files);
     let hash = list_hash(&files);
-    let label = args.label.clone().or_else(|| {
-        let commit = git::output_of(&args.dir, "rev-parse --short HEAD")?;
-        Some(commit + git::output_of(&args.dir, "status --porcelain .").map_or("", |_| "-dirty"))
-    });
-    let author = args.author.clone().or_else(|| git::output_of(&args.dir, "config user.name"));
-    let author = author.or_else(|| std::env::var("USER").ok());
     let private = wanted.iter().filter(|(_, it)| it.is_private).map(|(name, _)| name.clone());
     let head = ManifestHead {
         label: label.unwrap_or_else(|| format!("{hash:.7}")),
-        author: abbreviate(author.as_deref().unwrap_or("unknown"), NAME_CHARS_MAX),
+        author: author.to_owned(),
         hash,
         parts: parts.len(),
         private: ManifestHead::mark_private(&files, &private.collect()),
-        restore: args.restore,
+        restore,
     };
     let values =
         parts.iter().enumerate().map(|(n, it)| (format!("{MANIFEST_FOLDER}/{n}"), json!(it)));

@@ -3,6 +3,7 @@
 mod commit;
 mod files;
 mod preview;
+pub(crate) mod rollback;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -12,11 +13,13 @@ use clap::Args;
 use serde_json::json;
 
 use self::commit::commit;
-use self::files::{add_manifest, read_tree};
+use self::files::{add_manifest, default_author, default_label, read_tree};
 use self::preview::{confirm, print_changes};
 use super::rollout::{self, Gate};
 use super::{StoredHead, failure, hash_of, parse_prefix, read_head, read_keys};
-use crate::client::{Client, key_path, prefix_path};
+use crate::client::{Client, prefix_path};
+use crate::data::applied::applied_above;
+use crate::data::changes::KINDS;
 use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::Output;
@@ -35,8 +38,8 @@ Examples:
 
 Each file becomes a key, and all other keys under the prefix are deleted. The same transaction
 writes a manifest that lists the files, so that `kvs follow` knows when it has all of them. To roll
-back, apply the older commit. If a site has failed, applying the same files makes it try again. Send
-all applies of a prefix to the same member, never to a site.
+back, use `kvs revert`, or apply the older commit. If a site has failed, applying the same files
+makes it try again. Send all applies of a prefix to the same member, never to a site.
 
 With --wait, the exit status is that of `kvs rollout` for this apply, and JSON output has a second
 document with the rollout.
@@ -149,6 +152,71 @@ impl Pair<'_> {
     }
 }
 
+/// The keys that a prefix has, and those that it should have.
+struct Plan {
+    prefix: Prefix,
+    stored: Rollout,
+    /// The stored keys that are private.
+    private: BTreeSet<Key>,
+    wanted: BTreeMap<Key, Wanted>,
+    head: ManifestHead,
+    /// The stored manifest, if nothing differs.
+    same: Option<AppliedManifest>,
+}
+
+impl Plan {
+    async fn new(
+        client: &Client,
+        prefix: &Prefix,
+        stored: Rollout,
+        wanted: BTreeMap<Key, Wanted>,
+        head: ManifestHead,
+    ) -> Result<Self> {
+        let old_head = read_head(client, prefix).await?;
+        check_overlap(client, prefix, &stored.keys).await?;
+        let private = old_head.as_ref().map(|it| private_keys(&stored, it)).unwrap_or_default();
+        let is_sound = stored.drift.is_empty() && !stored.keys.iter().any(|key| key.expires);
+        // Followers ignore a site's manifest, so that is replaced even if it lists the same files.
+        let is_same = old_head.is_some_and(|StoredHead { head: old, is_from_site, .. }| {
+            is_sound && !is_from_site && old.hash == head.hash && old.private == head.private
+        });
+        let same =
+            stored.manifest.clone().filter(|it| is_same && it.hash == head.hash && !head.restore);
+        Ok(Self { prefix: prefix.clone(), stored, private, wanted, head, same })
+    }
+
+    fn pairs(&self) -> Vec<Pair<'_>> {
+        let old: BTreeMap<_, _> = self.stored.keys.iter().map(|key| (&key.name, key)).collect();
+        let names: BTreeSet<_> = old.keys().copied().chain(self.wanted.keys()).collect();
+        let pair = |name| Pair {
+            name,
+            old: old.get(name).copied(),
+            new: self.wanted.get(name),
+            was_private: self.private.contains(name),
+        };
+        names.into_iter().map(pair).collect()
+    }
+
+    /// The names of the files that have this kind of change.
+    fn names(&self, kind: &str) -> Vec<&Key> {
+        self.pairs().into_iter().filter(|it| it.change() == Some(kind)).map(|it| it.name).collect()
+    }
+
+    async fn commit(&self, client: &Client) -> Result<AppliedManifest> {
+        let (uuid, timestamp) = commit(client, &self.prefix, &self.pairs()).await?;
+        // The apply has succeeded, whatever becomes of this read.
+        let written = read_head(client, &self.prefix).await;
+        if written.is_ok_and(|it| it.is_some_and(|it| it.is_from_site)) {
+            notice(
+                "followers will not install this, because a site wrote it; apply it on a member",
+            );
+        }
+        let ManifestHead { label, author, hash, .. } = &self.head;
+        let [label, author, hash] = [label, author, hash].map(String::clone);
+        Ok(AppliedManifest { uuid, label, author, applied_at: timestamp.rfc3339(), hash })
+    }
+}
+
 pub(crate) async fn apply(client: &Client, args: &Apply, out: &mut Output<'_>) -> Result {
     let (manifest, summary) = send(client, args, out).await?;
     let shown = out.json_or_text(summary.json, &summary.text).and_then(|()| out.flush());
@@ -173,39 +241,23 @@ async fn send(
 ) -> Result<(Option<AppliedManifest>, Summary)> {
     let prefix = &args.prefix;
     let mut wanted = read_tree(args)?;
-    let head = add_manifest(args, &mut wanted)?;
+    let label = args.label.clone().or_else(|| default_label(&args.dir));
+    let author = args.author.clone().unwrap_or_else(|| default_author(&args.dir));
+    let head = add_manifest(&mut wanted, label, &author, args.restore)?;
     let stored = args.gate.first_read(async || read_keys(client, prefix).await).await?;
-    let old_head = read_head(client, prefix).await?;
-    check_overlap(client, prefix, &stored.keys).await?;
-    let old: BTreeMap<_, _> = stored.keys.iter().map(|key| (&key.name, key)).collect();
-    let names: BTreeSet<_> = old.keys().copied().chain(wanted.keys()).collect();
-    let private = old_head.as_ref().map(|it| private_keys(&stored, it)).unwrap_or_default();
-    let pair = |name| Pair {
-        name,
-        old: old.get(name).copied(),
-        new: wanted.get(name),
-        was_private: private.contains(name),
-    };
-    let pairs: Vec<_> = names.into_iter().map(pair).collect();
-    let is_sound = stored.drift.is_empty() && !stored.keys.iter().any(|key| key.expires);
-    // Followers ignore a site's manifest, so that is replaced even if it lists the same files.
-    let is_same = old_head.is_some_and(|StoredHead { head: old, is_from_site, .. }| {
-        is_sound && !is_from_site && old.hash == head.hash && old.private == head.private
-    });
-    let mut same =
-        stored.manifest.clone().filter(|it| is_same && it.hash == head.hash && !args.restore);
+    let plan = Plan::new(client, prefix, stored, wanted, head).await?;
+    let (pairs, mut same) = (plan.pairs(), plan.same.clone());
     // Only a new head makes a follower repeat a reload that it has rolled back.
     if same.is_some() && has_failed(client, prefix).await? {
         notice("nothing differs, but a site has failed; a new manifest makes it try again");
         same = None;
     }
 
-    let label = same.as_ref().map_or(&head.label, |it| &it.label);
+    let label = same.as_ref().map_or(&plan.head.label, |it| &it.label);
     let is_applied = same.is_none() && !args.dry_run;
     let mut result = BTreeMap::from([("label", json!(label)), ("applied", json!(is_applied))]);
-    let counts = ["added", "changed", "deleted"].map(|change| {
-        let names: Vec<_> =
-            pairs.iter().filter(|it| it.change() == Some(change)).map(|it| it.name).collect();
+    let counts = KINDS.map(|change| {
+        let names = plan.names(change);
         result.insert(change, json!(names));
         format!("{} {change}", names.len())
     });
@@ -229,11 +281,7 @@ async fn send(
         return Ok((None, Summary { json, text }));
     }
     confirm(args, &pairs)?;
-    let (uuid, timestamp) = commit(client, prefix, &pairs).await?;
-    // The apply has succeeded, whatever becomes of this read.
-    if read_head(client, prefix).await.is_ok_and(|it| it.is_some_and(|it| it.is_from_site)) {
-        notice("followers will not install this, because a site wrote it; apply it on a member");
-    }
+    let manifest = plan.commit(client).await?;
     if pairs.iter().any(|it| !it.was_private && it.new.is_some_and(|new| new.is_private))
         && !out.is_json()
     {
@@ -242,8 +290,6 @@ async fn send(
              tills' tokens nor KVS_ANONYMOUS_SCOPES on the sites cover this prefix"
         ));
     }
-    let ManifestHead { label, author, hash, .. } = head;
-    let manifest = AppliedManifest { uuid, label, author, applied_at: timestamp.rfc3339(), hash };
     Ok((Some(manifest), Summary { json, text }))
 }
 
@@ -284,17 +330,12 @@ async fn check_overlap(client: &Client, prefix: &Prefix, keys: &[AppliedKey]) ->
         }
     }
     // An apply that already has its manifest has passed this check.
-    let mut outer =
-        if keys.iter().any(|key| is_manifest(&key.name)) { "" } else { prefix.as_str() };
-    while let Some((parent, _)) = outer.rsplit_once('/') {
-        outer = parent;
-        let head = Key::parse(&format!("{outer}/{MANIFEST_HEAD}")).map_err(CliError::usage)?;
-        // The token may be unable to read it.
-        if client.get(&key_path("kv", &head)).await.is_ok() {
-            return refuse(format!(
-                "{head} shows that all of {outer}/ is applied from another directory"
-            ));
-        }
+    if !keys.iter().any(|key| is_manifest(&key.name))
+        && let Some(outer) = applied_above(client, prefix.as_str(), None).await?
+    {
+        return refuse(format!(
+            "{outer}/{MANIFEST_HEAD} shows that all of {outer}/ is applied from another directory"
+        ));
     }
     Ok(())
 }

@@ -1,6 +1,5 @@
 //! Shows what an apply would change, and asks before it deletes someone else's keys.
 
-use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
 use similar::TextDiff;
@@ -9,9 +8,8 @@ use super::{Apply, Pair, conflict_error};
 use crate::client::Client;
 use crate::error::Result;
 use crate::fleet::{failure, key_of, read_file};
-use crate::notice;
 use crate::output::envelope::abbreviate;
-use crate::output::{Output, format_size, printable};
+use crate::output::{Output, ask, format_size, printable};
 use crate::words::count;
 use kvs_core::model::{Prefix, quoted};
 
@@ -84,13 +82,7 @@ pub(super) fn confirm(Apply { prefix, yes, .. }: &Apply, pairs: &[Pair<'_>]) -> 
     let more = if foreign.len() > 1 { ", ..." } else { "" };
     let first = quoted(&format!("{prefix}/{}", first.name));
     let what = format!("{keys} that no manifest lists ({first}{more})");
-    let mut answer = String::new();
-    if io::stdin().is_terminal() {
-        notice(&format!("delete {what}? [y/N]"));
-        // An answer that cannot be read is a no.
-        let _ = io::stdin().read_line(&mut answer);
-    }
-    if matches!(answer.trim().to_lowercase().as_str(), "y" | "yes") {
+    if ask(&format!("delete {what}?")) {
         return Ok(());
     }
     Err(failure("not_confirmed", format!("nothing was applied; pass --yes to delete {what}")))
