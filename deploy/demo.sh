@@ -272,12 +272,10 @@ partition_step() {
     has_value 3 demo/price 11 || fail "the later write did not win"
     say "After $(since "$begin") s all nodes agree. The later write has won, so demo/price is 11:"
     show_fingerprints
-    say "The other write is not gone. Every member says which one has the report:"
+    say "The other write is not gone. Every member has the report:"
     wait_for knows_of_report || fail "node 1 has not heard of the report"
-    show "kvs status | grep lost        (on node 1)"
-    at 1 status | sed -n 's/^lost/   &/p'
-    show "kvs superseded        (on node 3)"
-    at 3 superseded 2>&1 | sed 's/^/   /'
+    show "kvs superseded        (on node 1)"
+    at 1 superseded 2>&1 | sed 's/^/   /'
 }
 
 all_vote() { (($(at "$1" quorum -o json | grep -oE '"state" *: *"voting"' | wc -l) == 3)); }

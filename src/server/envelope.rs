@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 
 use kvs_client::api::{Base64, Envelope, RevisionBody, SupersededItem, Written};
 use kvs_core::model::{Content, ContentType, Header, Key, Receipt, Timestamp, json};
-use kvs_store::{CURRENT_BYTES_MAX, Entry, Outcome, Superseded};
+use kvs_store::{Base, CURRENT_BYTES_MAX, Entry, Outcome, Superseded};
 
 /// The maximum number of arrays and objects that enclose a value in a response.
 const NESTING_MAX: usize = 8;
@@ -173,10 +173,17 @@ pub(crate) fn superseded(item: &Superseded, form: ContentForm) -> SupersededItem
         key: item.key.clone(),
         lost: of_read(&item.key, &item.lost, form),
         winner: item.winner.as_ref().map(|winner| of_read(&item.key, winner, form)),
+        base: match &item.base {
+            Base::Unknown => None,
+            known => Some(known.entry().map(|base| of_read(&item.key, base, form))),
+        },
         causal: item.causal.name().into(),
         txn: item.txn,
         at: item.at.rfc3339(),
         site: None,
+        member: None,
+        lost_by: None,
+        won_by: None,
         unverified: false,
     }
 }

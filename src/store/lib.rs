@@ -14,6 +14,7 @@
 //! | [`HubSide`], [`SiteSide`], [`SharedRanges`] | the exchange between a site and its hub |
 //! | [`Clocks`] | clocks that may be wrong |
 //! | [`feed::Feed`] | watching changes |
+//! | [`Past`] | reading keys as they were |
 //! | [`LossReports`] | writes that have lost a merge |
 //! | [`StoredSystemSet`] | revocations and gossip keys |
 //! | [`WriteAdmission`], [`Disk`] | whether the node takes writes, and whether it can |
@@ -46,6 +47,7 @@ mod tests;
 #[cfg(any(test, feature = "test-util"))]
 pub mod layout {
     pub use super::format::log::entry_number as report_number;
+    pub use super::format::lost::is_member_report;
     pub use super::format::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
     pub use super::format::stored::{
         Body, LocalFlags, Revisions, Stored, Touched, ValueName, decode_summary, value_name,
@@ -58,13 +60,14 @@ pub use api::clocks::Clocks;
 pub use api::disk::Disk;
 pub use api::log::{Acknowledged, LogPage, LogQuery};
 pub use api::read::children::{ChildEntry, ChildPlace};
+pub use api::read::past::{Difference, Past, PastError};
 pub use api::readiness::ReadyFor;
 pub use api::reports::LossReports;
 pub use api::session::{ContextSnapshot, Exchange, ExchangeError, SyncSessions};
+pub use api::shared_reports::{SharedReport, SharedReports};
 pub use api::sites::attempts::Attempt;
 pub use api::sites::outbox::Outbox;
 pub use api::sites::queue::{Cut, SendQueue, Taken, Unit};
-pub use api::sites::reports::{SiteReport, SiteReports};
 pub use api::sites::{HubSide, SharedRanges, SiteSide};
 pub use api::system::StoredSystemSet;
 pub use api::votes::Votes;
@@ -75,6 +78,7 @@ pub use clocks::{ClockReading, ClockVote, VoterTime};
 #[cfg(any(test, feature = "test-util"))]
 pub use engine::memory;
 pub use engine::{Pinned, StorageError, rocks};
+pub use format::lost::Reporter;
 pub use format::{LostWrite, QuorumView};
 pub use kvs_core::model::status::NodeMode;
 pub use repair::damage::{Damage, visit_values};
@@ -83,15 +87,16 @@ pub use sites::on_hub::{SiteUnit, UnitResult};
 pub use sites::on_site::HubMergeResult;
 pub use state::{Holds, OverQuota, Usage, identity};
 pub use types::{
-    CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult, NotReady, Operation,
-    OperationResult, Outcome, Page, PatchChange, Revision, Settings, StorageFault, Superseded,
-    SupersededPage, Txn, TxnDone, Write, WriteError,
+    BASE_BYTES_MAX, Base, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult,
+    NotReady, Operation, OperationResult, Outcome, Page, PatchChange, Revision, Settings,
+    StorageFault, Superseded, SupersededPage, Txn, TxnDone, Write, WriteError,
 };
 pub use votes::state::visit_votes;
 pub use votes::{
     Answer, NewRecords, Selection, StrongBatch, StrongRefusal, StrongRequest, Task, Verdict,
 };
 pub use write::merge::Txns;
+pub use write::resolve::{Dismissal, Resolution};
 pub use write::shedding::OverloadDetector;
 pub use write::waiting::Wait;
 pub use write::writer;

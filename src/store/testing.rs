@@ -15,6 +15,7 @@ use crate::format::reports;
 use crate::state::CachedMeta;
 use crate::state::CausalState;
 use crate::state::FeedWindow;
+use crate::state::OwnReports;
 use crate::state::Tree;
 use crate::{Change, Lifetime, LostWrite, MergeResult, Store, SyncSessions, Write, WriteError};
 use kvs_core::model::{Condition, ContentType, Expected, Header, Key, Record};
@@ -58,6 +59,8 @@ impl Store {
             let marker = marker.expect("the last commit left these records");
             let CachedMeta { due, discarded_from, .. } = cached;
             assert_eq!(CachedMeta { marker, discarded_from, due, ..stored }, cached);
+            let reports = OwnReports::load(engine, cached.reports.first);
+            assert_eq!(reports.expect("the reports can be read"), *self.shared.own_reports.lock());
             let mut problems = Vec::new();
             let mut report = |found| problems.push(found);
             let mut check = Verifier::new(engine, &|_| {}, &mut report);

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The pages whose commands run here. When you add one, list it here and add a test below.
-const READMES: [&str; 14] = [
+const READMES: [&str; 15] = [
     "README.md",
     "deploy/README.md",
     "deploy/docs/TUTORIAL.md",
@@ -23,6 +23,7 @@ const READMES: [&str; 14] = [
     "deploy/docs/SWAP.md",
     "deploy/docs/FLEET.md",
     "deploy/docs/LOG.md",
+    "deploy/docs/UNDO.md",
     "deploy/docs/CATALOGUE.md",
     "certs/README.md",
     "tests/README.md",
@@ -130,6 +131,12 @@ fn the_commands_for_sites_work() {
 #[ignore = "slow"]
 fn the_commands_for_the_api_work() {
     run("deploy/docs/USE.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_for_undoing_work() {
+    run("deploy/docs/UNDO.md");
 }
 
 #[test]

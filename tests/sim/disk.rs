@@ -183,7 +183,8 @@ impl Disk {
                 let key = Key::from_bytes(key).expect("a key");
                 // Strong keys have their own checker.
                 has_strong |= key.is_strong();
-                if !key.is_strong() {
+                // No client has asked for a report's record. The report itself is counted below.
+                if !key.is_strong() && !layout::is_member_report(&key) {
                     records.push((key, value.as_ref().map(header)));
                 }
             } else if (*family, key.as_slice()) == (Family::Meta, GRANT.as_bytes())
@@ -325,7 +326,8 @@ impl Disk {
             if family == Family::Records {
                 let header = Stored::decode_for(&key, &value).expect("an entry").header;
                 let key = Key::from_bytes(&key).expect("a key");
-                records.extend((!key.is_strong()).then_some((key, header)));
+                let is_audited = !key.is_strong() && !layout::is_member_report(&key);
+                records.extend(is_audited.then_some((key, header)));
             } else if (family, key.as_slice()) == (Family::Meta, b"former_ids") {
                 ids = layout::decode_meta("former_ids", &value).expect("ids");
             }

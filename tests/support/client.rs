@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,7 +35,7 @@ pub fn trusting(
     for authority in CertificateDer::pem_slice_iter(ca.as_bytes()) {
         roots.add(authority.expect("a certificate")).expect("an authority");
     }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = kvs_runtime::certificate::files::provider();
     let builder = rustls::ClientConfig::builder_with_provider(provider);
     let builder = builder.with_protocol_versions(versions).expect("a cipher for each");
     builder.with_root_certificates(roots).with_no_client_auth()

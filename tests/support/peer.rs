@@ -272,7 +272,7 @@ fn client_config(testbed: &Testbed, name: &str) -> quinn::ClientConfig {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(certificate("ca.pem")).expect("an authority");
     let key = PrivateKeyDer::from_pem_slice(&read(&format!("{name}-key.pem"))).expect("PEM");
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = kvs_runtime::certificate::files::provider();
     let mut tls = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("TLS 1.3")

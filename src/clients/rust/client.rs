@@ -14,7 +14,7 @@ use uuid::Uuid;
 
 use crate::api::code::Code;
 use crate::api::log::Completeness;
-use crate::api::{Copies, Envelope, History, ScanPage, Written};
+use crate::api::{Copies, Envelope, Erased, History, ScanPage, Written};
 use crate::complete::complete;
 use crate::consumer::Consumer;
 use crate::error::{Error, Result};
@@ -25,11 +25,12 @@ use crate::mutexes::KeyMutexes;
 use crate::nodes::Nodes;
 use crate::options::Options;
 use crate::request::{Kind, Request};
+use crate::time::timestamp;
 use crate::transport::{KVS_SEEN, key_path, prefix_path, query_value};
 use crate::txn::{Outcome, Txn};
 use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Version, parse_key};
 use crate::watch::{Purpose, Watch};
-use kvs_core::model::{ContentType, Key, Prefix, Timestamp, duration};
+use kvs_core::model::{ContentType, Key, Prefix, duration};
 
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
@@ -54,19 +55,23 @@ const PAGE_KEYS_MAX: usize = 1000;
 /// future. After any other error, the write has had no effect.
 #[derive(Clone)]
 pub struct Client {
-    nodes: Arc<Nodes>,
+    pub(crate) nodes: Arc<Nodes>,
     mutexes: Arc<KeyMutexes>,
 }
 
 /// The options of [`Client::list_with`].
 #[derive(Clone, Copy, Debug, Default)]
-pub struct ListOptions {
+pub struct ListOptions<'a> {
     /// Returns only so many keys.
     pub limit: Option<usize>,
     /// Reads strong keys from the node's own copy, which needs no majority but may be stale.
     pub local: bool,
     /// Insists on asking the voters, even with `local`. The prefix must be under `strong/`.
     pub quorum: bool,
+    /// Returns only the keys after this one, such as the last key of an earlier call.
+    pub after_key: Option<&'a str>,
+    /// Returns the keys and values of that time, as in [`Client::get_at`].
+    pub at: Option<SystemTime>,
 }
 
 impl Client {
@@ -94,12 +99,21 @@ impl Client {
         Ok(self.read(key).await?.map(|entry| entry.value))
     }
 
+    /// Returns the value that `key` had at an earlier time. Strong keys have no past.
+    ///
+    /// # Errors
+    /// [`Code::PastUnknown`] if the node cannot tell that value, and the
+    /// [common errors](Self#common-errors).
+    pub async fn get_at(&self, key: &str, at: SystemTime) -> Result<Option<Value>> {
+        Ok(self.read_with(key, &at_query(at), None).await?.map(|entry| entry.value))
+    }
+
     /// Returns the value of `key` with its version and its expiry, if it has a value.
     ///
     /// # Errors
     /// As [`Self::get`].
     pub async fn read(&self, key: &str) -> Result<Option<Entry>> {
-        self.read_within(key, None).await
+        self.read_with(key, "", None).await
     }
 
     /// Stores a value, which expires after `ttl` if that is given. Returns the new version, or
@@ -131,6 +145,24 @@ impl Client {
         let key = parse_key(key)?;
         let request = self.request(Method::DELETE, key_path("kv", &key), Kind::Write, &key);
         none_if_not_found(self.write(&key, request).await).map(drop)
+    }
+
+    /// Deletes the keys under `prefix`. Returns how many there were, without those of an attempt
+    /// whose response was lost. This is not atomic: after an error, some keys may be deleted.
+    ///
+    /// # Errors
+    /// [`Code::BadRequest`] if the prefix is empty, and [`Code::StrongPrefix`] if it is under
+    /// `strong/`. Otherwise as [`Self::delete`].
+    pub async fn delete_prefix(&self, prefix: &str) -> Result<u64> {
+        let prefix = parse_prefix(prefix)?;
+        let request =
+            Request::new(Method::DELETE, prefix_path("scan", &prefix), Kind::Write, false);
+        let request = request.needs_uuid(false).after(self.nodes.seen.under(&prefix));
+        let reply = self.nodes.send::<Erased>(request).await?;
+        if let Ok(name) = Key::parse(prefix.as_str()) {
+            self.nodes.seen.remember(&name, reply.seen.as_deref(), reply.node);
+        }
+        Ok(reply.body?.deleted)
     }
 
     /// Deletes `key` if it is as `expected`. Returns [`Swap::Won`], or [`Swap::Lost`] with the
@@ -184,7 +216,7 @@ impl Client {
         let mut time_left = Some(retry_for.saturating_sub(began.elapsed()));
         let mut backoff = BACKOFF_MIN;
         loop {
-            let old = self.read_within(key, time_left.take()).await?;
+            let old = self.read_with(key, "", time_left.take()).await?;
             let (expected, ttl) = match &old {
                 Some(old) => (old.version.into(), Some("keep".to_owned())),
                 None => (Expected::Absent, ttl.map(duration::format)),
@@ -310,28 +342,36 @@ impl Client {
     /// Like [`Self::list`], but also returns each key's version and expiry.
     ///
     /// # Errors
-    /// [`Code::BadRequest`] if `options.quorum` is set for a prefix outside `strong/`, and the
+    /// [`Code::BadRequest`] if `options.quorum` is set for a prefix outside `strong/`,
+    /// [`Code::PastUnknown`] if the node cannot tell every key's value at `options.at`, and the
     /// [common errors](Self#common-errors).
     pub async fn list_with(
         &self,
         prefix: &str,
-        options: ListOptions,
+        options: ListOptions<'_>,
     ) -> Result<BTreeMap<String, Entry>> {
         let (prefix, limit) = (parse_prefix(prefix)?, options.limit.unwrap_or(usize::MAX));
         let asks_voters = options.quorum || (prefix.is_strong() && !options.local);
-        let consistency = if asks_voters { "&consistency=quorum" } else { "&consistency=local" };
+        let consistency = match options.at {
+            _ if asks_voters => "&consistency=quorum",
+            Some(_) => "",
+            None => "&consistency=local",
+        };
         let path = prefix_path("scan", &prefix) + "?values=true&exact=true" + consistency;
-        let (mut entries, mut next) = (BTreeMap::new(), Some(String::new()));
+        let path = path + &options.at.map(at_query).unwrap_or_default();
+        let first = options.after_key.map(|key| format!("&after_key={}", query_value(key)));
+        let (mut entries, mut next) = (BTreeMap::new(), Some(first.unwrap_or_default()));
         let seen = self.nodes.seen.under(&prefix);
-        while let Some(after) = next {
+        while let Some(start) = next {
             let size = PAGE_KEYS_MAX.min(limit - entries.len());
-            let path = format!("{path}&limit={size}&after={}", query_value(&after));
+            let path = format!("{path}&limit={size}{start}");
             let request = Request::new(Method::GET, path, Kind::Read, asks_voters);
             let page: ScanPage<'_> = self.nodes.send(request.after(seen.clone())).await?.body?;
             for item in page.items {
                 entries.insert(item.key.to_string(), self.entry(item)?);
             }
-            next = page.next.filter(|_| entries.len() < limit);
+            let after = page.next.filter(|_| entries.len() < limit);
+            next = after.map(|after| format!("&after={}", query_value(&after)));
         }
         Ok(entries)
     }
@@ -389,12 +429,7 @@ impl Client {
         until: Option<SystemTime>,
         wait: Duration,
     ) -> Result<Completeness> {
-        let until = until.map(|time| {
-            let micros =
-                time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
-            Timestamp::saturating(u64::try_from(micros).unwrap_or(u64::MAX))
-        });
-        complete(&self.nodes, &parse_prefix(prefix)?, until, wait).await
+        complete(&self.nodes, &parse_prefix(prefix)?, until.map(timestamp), wait).await
     }
 
     /// Waits until `copies` nodes have this client's last write of `key` on disk, or a later write of
@@ -497,13 +532,18 @@ impl Client {
     }
 
     /// Begins a request for which the node must have this client's last write of `key`.
-    fn request(&self, method: Method, path: String, kind: Kind, key: &Key) -> Request {
+    pub(crate) fn request(&self, method: Method, path: String, kind: Kind, key: &Key) -> Request {
         Request::new(method, path, kind, key.is_strong()).after(self.nodes.seen.of([key]))
     }
 
-    async fn read_within(&self, key: &str, retry_for: Option<Duration>) -> Result<Option<Entry>> {
+    async fn read_with(
+        &self,
+        key: &str,
+        query: &str,
+        retry_for: Option<Duration>,
+    ) -> Result<Option<Entry>> {
         let key = parse_key(key)?;
-        let path = key_path("kv", &key) + "?format=envelope&exact=true";
+        let path = key_path("kv", &key) + "?format=envelope&exact=true" + query;
         let request = Request { retry_for, ..self.request(Method::GET, path, Kind::Read, &key) };
         none_if_not_found(self.nodes.send(request).await)?
             .map(|reply| self.entry(reply.body?))
@@ -559,7 +599,11 @@ impl fmt::Debug for Client {
     }
 }
 
-fn parse_prefix(text: &str) -> Result<Prefix> {
+fn at_query(at: SystemTime) -> String {
+    format!("&at={}", query_value(&timestamp(at).rfc3339()))
+}
+
+pub(crate) fn parse_prefix(text: &str) -> Result<Prefix> {
     Prefix::parse(text).map_err(Error::invalid)
 }
 

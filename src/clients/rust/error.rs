@@ -1,12 +1,14 @@
 //! Why a call has failed.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use uuid::Uuid;
 
 use crate::api::Problem;
 use crate::api::code::Code;
+use crate::time::system_time;
+use kvs_core::model::{Key, Timestamp};
 
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -50,6 +52,9 @@ pub enum Error {
     /// This lock could not be taken within the timeout.
     #[error("the lock {0} could not be taken in time")]
     LockTimeout(String),
+    /// A value in a conflict is unknown, deleted or not JSON.
+    #[error("not_mergeable: {0}")]
+    NotMergeable(String),
 }
 
 /// An error response from a node.
@@ -95,6 +100,24 @@ impl Error {
             Self::OutcomeUnknown(_) => Some(Code::OutcomeUnknown),
             _ => None,
         }
+    }
+
+    /// With [`Code::PastUnknown`], how far back the node can answer.
+    #[must_use]
+    pub fn earliest(&self) -> Option<SystemTime> {
+        Timestamp::from_rfc3339(&self.problem()?.earliest?).map(system_time)
+    }
+
+    /// With [`Code::PastUnknown`], up to 100 keys whose history is too short.
+    #[must_use]
+    pub fn keys(&self) -> Vec<Key> {
+        self.problem().map(|it| it.keys).unwrap_or_default()
+    }
+
+    /// With [`Code::MergeConflict`], up to 100 JSON pointers to what both sides have changed.
+    #[must_use]
+    pub fn fields(&self) -> Vec<String> {
+        self.problem().map(|it| it.fields).unwrap_or_default()
     }
 
     pub(crate) fn invalid(why: impl fmt::Display) -> Self {

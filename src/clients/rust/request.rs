@@ -168,7 +168,7 @@ impl Request {
     /// Whether `error` also tells that the earlier attempts had no effect that is still wanted.
     pub(crate) fn is_resolved_by(&self, error: &Error) -> bool {
         match error.code() {
-            Some(Code::KeyNotFound) => true,
+            Some(Code::KeyNotFound | Code::ReportNotFound) => true,
             // The voters give every attempt the same one of these answers.
             Some(Code::PreconditionFailed | Code::PatchFailed | Code::NotJson) => self.is_strong,
             _ => false,

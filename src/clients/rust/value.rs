@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use crate::api::{Base64, Envelope, RevisionBody};
 use crate::error::{Error, Result};
+use crate::time::system_time;
 use kvs_core::model::{ContentType, Key, Timestamp};
 
 /// A part of a request's body.
@@ -128,9 +129,8 @@ pub struct Entry {
 
 impl Entry {
     pub(crate) fn of(envelope: Envelope<'_>) -> Option<Self> {
-        let end = envelope.expires_at.iter().flatten().find_map(|it| Timestamp::from_rfc3339(it));
         Some(Self {
-            expires_at: end.map(|end| SystemTime::UNIX_EPOCH + Duration::from_micros(end.micros())),
+            expires_at: expiry_of(&envelope).map(system_time),
             version: Version::of(&envelope),
             value: Value::of(envelope)?,
         })
@@ -235,6 +235,10 @@ impl Current {
     pub(crate) fn of(envelope: Envelope<'_>) -> Self {
         Self { version: Version::of(&envelope), value: Value::of(envelope) }
     }
+}
+
+pub(crate) fn expiry_of(envelope: &Envelope<'_>) -> Option<Timestamp> {
+    envelope.expires_at.iter().flatten().find_map(|it| Timestamp::from_rfc3339(it))
 }
 
 pub(crate) fn parse_key(text: &str) -> Result<Key> {

@@ -68,8 +68,6 @@ struct Pusher<'a> {
     last_summary: StoreSummary,
     /// The earliest time for the next summary with a new fingerprint.
     paused_until: Instant,
-    /// The version of the reports that the peer has been told about, and when the next may follow.
-    reports_sent: Option<((u64, u64), Instant)>,
 }
 
 impl<'a> Pusher<'a> {
@@ -88,7 +86,6 @@ impl<'a> Pusher<'a> {
             in_flight: VecDeque::new(),
             last_summary: shared.summary(),
             paused_until: shared.clock.instant(),
-            reports_sent: None,
         };
         connection.pacer().push_stream_opened();
         shared.statuses.change_lag(id, Lag::on_stream_closed);
@@ -123,7 +120,6 @@ impl<'a> Pusher<'a> {
                 // This comes before the writes, which are always ready under load.
                 () = sleep_until(summary_at) => {
                     self.send_summary().await?;
-                    self.send_lost_writes().await?;
                     summary_at = clock.instant() + clock.until_tick(poll_interval);
                     continue;
                 }
@@ -165,19 +161,6 @@ impl<'a> Pusher<'a> {
         self.paused_until = now + LONG_PAUSE.min(SUMMARY_PAUSE * peers.saturating_mul(peers));
         self.last_summary = summary;
         Ok(send(&mut self.stream, &Push::Summary(summary)).await?)
-    }
-
-    /// Lets the peer's status say that this node has reports, which are not replicated.
-    async fn send_lost_writes(&mut self) -> Result<(), StreamError> {
-        let (reports, now) = (self.shared.store.reports(), self.shared.clock.instant());
-        let version = reports.version();
-        let is_due = self.reports_sent.is_none_or(|(told, next)| told != version && now >= next);
-        if is_due {
-            let Ok(count) = reports.count_capped().await else { return Ok(()) };
-            self.reports_sent = Some((version, now + PAUSE));
-            send(&mut self.stream, &Push::LostWrites(count)).await?;
-        }
-        Ok(())
     }
 
     async fn send_records(

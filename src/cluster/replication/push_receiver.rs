@@ -28,6 +28,8 @@ pub(super) async fn merge_pushes(
                 shared.statuses.on_summary(from.id, summary);
                 if !has_summary {
                     has_summary = true;
+                    // The peer may have been upgraded, and then shares its reports instead.
+                    shared.statuses.set_lost_writes(from.id, None);
                     connection.pacer().first_summary_arrived();
                     shared.connections_changed.notify_one();
                     connection.schedule_changed.notify_one();
@@ -38,7 +40,7 @@ pub(super) async fn merge_pushes(
                 }
             }
             Push::Heartbeat => {}
-            Push::LostWrites(count) => shared.statuses.set_lost_writes(from.id, count),
+            Push::LostWrites(count) => shared.statuses.set_lost_writes(from.id, Some(count)),
         }
     }
     Ok(())

@@ -106,8 +106,8 @@ impl Statuses {
         self.change(id, |status| status.error = Some(error.to_owned()));
     }
 
-    pub(super) fn set_lost_writes(&self, id: NodeId, count: u32) {
-        self.change(id, |status| status.lost_writes = Some(count));
+    pub(super) fn set_lost_writes(&self, id: NodeId, count: Option<u32>) {
+        self.change(id, |status| status.lost_writes = count);
     }
 
     /// Records that a peer was heard, so that its latest summary is still current.

@@ -32,13 +32,12 @@ const HANDOVER_WAIT: Duration = Duration::from_secs(1);
 const HANDOVER_POLL: Duration = Duration::from_millis(10);
 
 const AT_CAP: &str = "writes are waiting until the members can compact their record of this site's \
-                      writes; if this lasts, start any member that is down or retire it with `kvs \
-                      leave NAME --force`, and check that the site runs on only one machine";
+                      writes; if this lasts, start any member that is down or retire it (see \
+                      `kvs leave --help`), and check that the site runs on only one machine";
 const OUT_OF_SCOPE: &str = "writes are waiting on the site, because it may not make them. If you \
-                            have taken their prefix away by mistake, give it back with `kvs site \
-                            set NAME --write`. If the site never had it, they may be an attack, so \
-                            do not let them in. To turn them into reports, run `kvs site set NAME \
-                            --accept-loss`";
+                            have taken their prefix away by mistake, give it back. If the site \
+                            never had it, they may be an attack, so do not let them in. To turn \
+                            them into reports, use --accept-loss (see `kvs site set --help`)";
 
 /// How long a site lets its connection be idle. NAT routers forget a flow after 30 s at the earliest.
 fn heartbeat_interval(is_metered: bool) -> Duration {

@@ -18,6 +18,7 @@ use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE
 use kvs_core::model::{Timestamp, pem};
 
 /// The crypto provider used for all TLS connections.
+#[expect(deprecated, reason = "aws-lc would add a C build, and post-quantum keys slow a poor link")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

@@ -18,7 +18,7 @@ use super::shared::strong::poll_interval;
 use super::shared::waiting::{Poll, Wake, check_wait, long_poll};
 use super::{Answered, Consistency, Ops};
 use kvs_client::api::code::Code;
-use kvs_core::model::{Key, Prefix, Tags, json, text};
+use kvs_core::model::{Key, Prefix, Tags, Timestamp, json, text};
 use kvs_store::feed::Scope;
 use kvs_store::{ChildEntry, ChildPlace, Entry, Page};
 
@@ -85,6 +85,8 @@ pub(crate) struct Scan {
     /// At most [`ITEMS_MAX`], which is also the default for a page. A stream has no default.
     pub(crate) limit: Option<usize>,
     pub(crate) with_values: bool,
+    /// Lists the keys as they were at this time.
+    pub(crate) at: Option<Timestamp>,
 }
 
 /// A scan that is read one batch at a time. Each batch has its own snapshot, because one that lasted
@@ -168,6 +170,9 @@ impl<'a> Lists<'a> {
     ) -> Result<Answered<Listing<ScanStream>>, Error> {
         scan.check_cursor()?;
         let read = async |source| {
+            if let Some(at) = scan.at {
+                self.ops.store().past(at).check(&scan.prefix, scan.after.as_ref()).await?;
+            }
             let mut stream = ScanStream { source, ..self.unchecked_stream(scan.clone()) };
             stream.first = Some(stream.read_batch().await?);
             Ok(stream)
@@ -226,6 +231,15 @@ impl<'a> Lists<'a> {
         first_page: fn(&T) -> Option<&Reserved<Page>>,
     ) -> Result<Answered<Listing<T>>, Error> {
         let (store, by) = (self.ops.store(), self.check(&scan.prefix, conditions)?);
+        if let Some(at) = scan.at {
+            self.ops.past(at, scan.prefix.is_strong())?;
+            if !conditions.is_empty() || conditions.consistency.is_some() {
+                return Err(Error::AT_WITH_CONDITIONS);
+            }
+            let position = store.feed().position();
+            let value = Listing { tag: None, content: Some(read(PageSource::Store).await?) };
+            return Ok(Answered { value, position, by });
+        }
         if by != Some(Consistency::Quorum)
             && conditions.is_empty()
             && scan.after.is_none()
@@ -394,7 +408,13 @@ impl<'a> Lists<'a> {
         let reserve = |values: usize| {
             self.ops.memory.responses.permit(self.caller.address, page_bytes(limit, values))
         };
-        let read = |values| self.ops.store().scan(&scan.prefix, scan.after.as_ref(), limit, values);
+        let (store, after) = (self.ops.store(), scan.after.as_ref());
+        let read = |values| async move {
+            Ok::<_, Error>(match scan.at {
+                Some(at) => store.past(at).scan(&scan.prefix, after, limit, values).await?,
+                None => store.scan(&scan.prefix, after, limit, values).await?,
+            })
+        };
         if !scan.with_values {
             let permit = reserve(0).await?;
             return Ok((read(None).await?, permit));
@@ -422,7 +442,7 @@ impl<'a> Lists<'a> {
 }
 
 impl Scan {
-    fn check_cursor(&self) -> Result<(), Error> {
+    pub(super) fn check_cursor(&self) -> Result<(), Error> {
         let is_inside = self.after.as_ref().is_none_or(|key| self.prefix.covers(key));
         if is_inside { Ok(()) } else { Err(Error::BAD_CURSOR) }
     }

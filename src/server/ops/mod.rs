@@ -27,6 +27,7 @@ mod health;
 mod history;
 mod list;
 mod log;
+mod past;
 mod read;
 mod restored;
 mod rollout;
@@ -80,7 +81,7 @@ use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::feed::FeedPosition;
-use kvs_store::{SiteReports, Store};
+use kvs_store::{SharedReports, Store};
 
 /// The operations of one node, and the limits that all requests share.
 pub struct Ops {
@@ -99,7 +100,7 @@ pub struct Ops {
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
     admin_queues: admin::Queues,
-    site_reports: Arc<Mutex<SiteReports>>,
+    shared_reports: Arc<Mutex<SharedReports>>,
     /// Writes that keep running after their client has disconnected.
     detached: TaskTracker,
     /// Ends watches and waiting requests on shutdown.
@@ -138,7 +139,7 @@ impl Ops {
             site_limits: SiteLimits::new(),
             atomic_delete: Arc::default(),
             admin_queues: admin::Queues::default(),
-            site_reports: Arc::default(),
+            shared_reports: Arc::default(),
             detached: TaskTracker::new(),
             stop: CancellationToken::new(),
             node,

@@ -34,7 +34,7 @@ pub(crate) enum ResponseContent {
 }
 
 impl ResponseContent {
-    fn bytes(self, entry: &Entry) -> usize {
+    pub(super) fn bytes(self, entry: &Entry) -> usize {
         let factor = match self {
             Self::Header => 0,
             Self::Bytes => 1,
@@ -54,7 +54,7 @@ pub(crate) struct ReadConditions {
 }
 
 impl ReadConditions {
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.matches.is_none() && self.differs.is_none()
     }
 

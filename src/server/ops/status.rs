@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use jiff::SignedDuration;
 
+use super::LostWrites;
 use super::Ops;
 use super::shared::access::Caller;
 use super::shared::error::Error;
@@ -51,15 +52,15 @@ impl<'a> NodeStatus<'a> {
     pub(crate) async fn cluster(self, caller: &Caller) -> Result<Cluster, Error> {
         caller.check_token()?;
         let mut cluster = status(&self.ops.node).await;
+        cluster.node.anonymous = self.ops.access.describe_anonymous(caller);
         if caller.may_read_metrics() {
             cluster.node.tokens = self.ops.access.tokens();
-            cluster.node.member.lost_writes = self.ops.store().reports().count_capped().await.ok();
+            let counts = LostWrites::count_by_member(self.ops).await.ok();
             let peers = self.ops.node.peers.borrow();
-            for member in &mut cluster.members {
-                let peer = peers.get(&NodeId::from_u128(member.id.as_u128()));
-                let own =
-                    cluster.node.member.lost_writes.filter(|_| member.id == cluster.node.member.id);
-                member.lost_writes = own.or(peer.and_then(|peer| peer.lost_writes));
+            for member in cluster.members.iter_mut().chain([&mut cluster.node.member]) {
+                let id = NodeId::from_u128(member.id.as_u128());
+                let shared = counts.as_ref().map(|counts| counts.get(&id).copied().unwrap_or(0));
+                member.lost_writes = peers.get(&id).and_then(|peer| peer.lost_writes).or(shared);
             }
         } else {
             // The growth of the disk would tell a write-only token about values.
@@ -390,6 +391,7 @@ fn node_body(node: &Handles, member: api::MemberBody, storage: StorageRoom) -> N
         gossip_key: gossip_key.borrow().clone(),
         certificates: certificates.iter().map(|life| life.borrow().clone()).collect(),
         tokens: None,
+        anonymous: None,
         open: node.config.open_member_warning().map(str::to_owned),
         mode: node.store.admission().mode(),
         storage,

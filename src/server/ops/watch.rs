@@ -22,7 +22,7 @@ use kvs_client::api::WATCH_HEARTBEAT;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{Content, Header, Key, Prefix};
 use kvs_store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
-use kvs_store::{CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
+use kvs_store::{Base, CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
 
 /// A position that belongs to no node, and therefore causes a `reset`. A mirror's list has it, so
 /// that a client that is cut off halfway starts over.
@@ -202,7 +202,7 @@ impl Watch {
         // A node that is being filled again, as after a repair, would list too little.
         self.ops.check_serving()?;
         let WatchOptions { ref prefix, with_values, .. } = self.options;
-        let scan = Scan { prefix: prefix.clone(), after: None, limit: None, with_values };
+        let scan = Scan { prefix: prefix.clone(), after: None, limit: None, with_values, at: None };
         let scan = Lists::new(&self.ops, &self.caller).unchecked_stream(scan);
         self.stage = WatchStage::List(Box::new(scan));
         let load = if with_values { ResponseContent::Envelope } else { ResponseContent::Header };
@@ -339,7 +339,10 @@ impl Watch {
             txn: None,
             lost: Entry { header: header.clone(), body: None },
             winner: None,
+            base: Base::Unknown,
         });
+        // An event has room for two values. `/superseded` has the third.
+        item.base = Base::Unknown;
         for entry in std::iter::once(&mut item.lost).chain(&mut item.winner) {
             if !self.options.with_values || entry.header.content.size() > CURRENT_BYTES_MAX {
                 entry.body = None;

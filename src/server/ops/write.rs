@@ -104,7 +104,7 @@ impl Ops {
     }
 
     /// Checks the rights and limits, and removes `wait` if the write has nothing to wait for.
-    fn check_write(
+    pub(super) fn check_write(
         &self,
         caller: &Caller,
         write: &Write,

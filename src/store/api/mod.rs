@@ -16,6 +16,7 @@ pub(crate) mod read;
 pub(crate) mod readiness;
 pub(crate) mod reports;
 pub(crate) mod session;
+pub(crate) mod shared_reports;
 pub(crate) mod sites;
 pub(crate) mod system;
 pub(crate) mod votes;

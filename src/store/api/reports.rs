@@ -2,17 +2,20 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
-use uuid::Uuid;
 
 use super::{Maintenance, Store};
 use crate::engine::StorageError;
-use crate::format::reports::FAMILY;
+use crate::format::reports::{FAMILY, base_key, decode_base};
 use crate::format::{Log, StoredReport, log};
-use crate::types::{Causal, FeedPosition, SupersededPage, WriteError};
+use crate::types::{Causal, FeedPosition, RequestId, SupersededPage, Write, WriteError};
+use crate::write::resolve::{self, Dismissal, Resolution};
 use kvs_core::model::{Key, Prefix};
 
-const COUNTED_MAX: u32 = 1000;
+/// How much one step of replicating stored reports may ask of the writer.
+const STEP_REPORTS_MAX: usize = 256;
+const STEP_BYTES_MAX: usize = 1 << 20;
 /// How often to check for lost writes, and the pause after a warning about them.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 const WARN_EVERY: Duration = Duration::from_secs(60);
@@ -31,7 +34,7 @@ pub struct LossReports<'a> {
 }
 
 impl LossReports<'_> {
-    /// Returns up to `limit` reports for keys under `prefix`, starting after `since`. A position
+    /// Returns up to `limit` reports for the key `prefix` and those under it, starting after `since`. A position
     /// from another epoch starts at the oldest report.
     ///
     /// The page ends early once its values reach `content_bytes_max`, but it is only empty if there
@@ -53,46 +56,75 @@ impl LossReports<'_> {
         job.await
     }
 
-    /// Counts the stored reports. If storage fails, the count may include removed ones.
-    pub async fn count(self) -> u64 {
-        let all = self.store.blocking(|store| store.shared.find_reports(|_| true)).await;
-        all.map_or_else(|_| self.store.shared.cached_meta().reports.len(), |all| all.len() as u64)
+    /// Counts the reports in this node's log.
+    pub fn count(self) -> usize {
+        self.store.shared.own_reports.lock().len()
     }
 
-    /// Like [`Self::count`], but it stops at 1,000, and so is cheap enough for a status.
-    ///
-    /// # Errors
-    /// Fails on a storage error.
-    pub async fn count_capped(self) -> Result<u32, StorageError> {
-        let count = |store: &Store| {
-            let (mut count, first) = (0, store.shared.cached_meta().reports.first);
-            log::read(store.shared.engine.as_ref(), FAMILY, first, |_, raw| {
-                count += u32::from(!raw.is_empty());
-                Ok(count < COUNTED_MAX)
-            })?;
-            Ok(count)
-        };
-        self.store.blocking(count).await
+    /// Counts the reports that no member would have without this node.
+    pub fn count_local(self) -> usize {
+        let reports = self.store.shared.own_reports.lock();
+        if self.store.shared.is_member() { reports.count_let_go() } else { reports.len() }
     }
 
-    /// Returns a value that changes whenever a report is added or removed.
-    pub fn version(self) -> (u64, u64) {
-        let log = self.store.shared.cached_meta().reports;
-        (log.next, log.bytes)
-    }
-
-    /// Removes the report of the lost write `uuid` to `key`. Returns how many were removed.
+    /// Removes the reports of a lost write. Returns how many were removed.
     ///
     /// # Errors
     /// Fails on shutdown or a storage error.
-    pub async fn dismiss(self, key: Key, uuid: Uuid) -> Result<u64, WriteError> {
-        let matches =
-            move |report: &StoredReport| report.key == key && report.lost.version.uuid == uuid;
-        let numbers = self.store.blocking(move |store| store.shared.find_reports(matches)).await?;
-        let job = self.store.run(Some("dismiss"), move |batch| {
-            numbers
-                .into_iter()
-                .try_fold(0, |sum, number| Ok(sum + u64::from(batch.dismiss(number, uuid)?)))
+    pub async fn dismiss(self, reports: Dismissal) -> Result<u64, WriteError> {
+        self.store.run(Some("dismiss"), move |batch| resolve::dismiss(batch, &reports)).await
+    }
+
+    /// Applies `write` and removes the reports in one commit, unless they are gone.
+    ///
+    /// # Errors
+    /// See [`WriteError`].
+    pub async fn resolve(self, reports: Dismissal, write: Write) -> Result<Resolution, WriteError> {
+        if write.key.is_strong() {
+            return Err(WriteError::StrongKey);
+        }
+        let id = RequestId::of_write(&write).map(|id| id.retried(self.store.is_retry));
+        let kind = Some(write.kind());
+        self.store
+            .run(kind, move |batch| resolve::resolve(batch, &reports, &write, id.as_ref()))
+            .await
+    }
+
+    /// Applies the result of [`SharedReports::surplus`](crate::SharedReports::surplus).
+    ///
+    /// # Errors
+    /// Fails on shutdown or a storage error.
+    pub async fn evict(self, surplus: Vec<(Key, Option<Bytes>)>) -> Result<(), WriteError> {
+        let job = self.store.run(None, move |batch| {
+            for (place, smaller) in surplus {
+                if batch.live(&place)?.is_some() {
+                    batch.put_internal(&place, smaller);
+                }
+            }
+            Ok(())
+        });
+        job.await
+    }
+
+    /// Replicates the next few reports from the number `from` on, if they are not yet. Returns where
+    /// to go on.
+    async fn reconcile(self, from: u64) -> Result<Option<u64>, WriteError> {
+        let job = self.store.run(None, move |batch| {
+            batch.shared.require_space()?;
+            let mut numbers = Vec::new();
+            log::read(&*batch.shared.engine, FAMILY, from, |number, _| {
+                numbers.push(number);
+                Ok(numbers.len() < STEP_REPORTS_MAX)
+            })?;
+            let (mut next, mut bytes) = (None, 0);
+            for number in numbers {
+                bytes += batch.reconcile_report(number)?;
+                next = Some(number + 1);
+                if bytes > STEP_BYTES_MAX {
+                    break;
+                }
+            }
+            Ok(next)
         });
         job.await
     }
@@ -134,7 +166,7 @@ impl LossReports<'_> {
             if report.is_none() && reports.len() >= limit {
                 return Ok(false);
             }
-            if let Some(report) = report.filter(|report| prefix.covers(&report.key)) {
+            if let Some(report) = report.filter(|report| prefix.names_or_covers(&report.key)) {
                 content_bytes += report.page_bytes();
                 let is_full = !reports.is_empty() && content_bytes > content_bytes_max as u64;
                 if reports.len() >= limit || is_full {
@@ -152,8 +184,15 @@ impl LossReports<'_> {
             truncated = true;
         }
         let mut items = Vec::with_capacity(reports.len());
+        let mut content_bytes = 0;
         for (number, report) in reports {
-            match self.store.shared.load_report(number, report)? {
+            let base = decode_base(engine.get(FAMILY, &base_key(number))?.as_deref());
+            content_bytes += report.page_bytes() + base.content_bytes() as u64;
+            if !items.is_empty() && content_bytes > content_bytes_max as u64 {
+                position = number - 1;
+                break;
+            }
+            match self.store.shared.load_report(number, (report, base))? {
                 Some(item) => items.push(item),
                 // A dismissed report leaves an entry behind, unlike an evicted one.
                 None => truncated |= engine.get(FAMILY, &log::entry_key(number))?.is_none(),
@@ -164,6 +203,26 @@ impl LossReports<'_> {
 }
 
 impl Maintenance {
+    /// On a member, replicates the reports that have no record yet, and then waits for `stop`.
+    pub async fn share_reports(self, stop: CancellationToken) {
+        let shared = &self.store.shared;
+        let has_any = shared.is_member() && self.store.reports().count() > 0;
+        let mut next = has_any.then(|| shared.cached_meta().reports.first);
+        let all = async {
+            while let Some(from) = next {
+                match self.store.reports().reconcile(from).await {
+                    Ok(rest) => next = rest,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot replicate the reports of lost writes yet");
+                        tokio::time::sleep(WARN_EVERY).await;
+                    }
+                }
+            }
+        };
+        stop.run_until_cancelled(all).await;
+        stop.cancelled().await;
+    }
+
     /// Warns about lost writes, at most once a minute, until `stop` is cancelled.
     pub async fn log_lost_writes(self, stop: CancellationToken) {
         // This also exports the counters at zero. Otherwise Prometheus would miss their first

@@ -2,12 +2,15 @@
 //!
 //! Client writes, merges and the sweep are functions of later layers that use a batch.
 
+mod base;
 mod clocks;
 pub(crate) mod context;
 mod records;
+mod report_log;
 pub(crate) mod reports;
 mod restamp;
 mod site_time;
+mod subjects;
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +24,7 @@ use crate::format::records::has_value;
 use crate::format::{Cause, FeedEntry, Log, Overlay, RecordSum, Stored, Summand, meta};
 use crate::shared::Shared;
 use crate::state::{
-    AuditedWrite, Author, CachedMeta, FeedBlock, SpanChanges, VoteChanges, restored,
+    AuditedWrite, Author, CachedMeta, FeedBlock, OwnReports, SpanChanges, VoteChanges, restored,
 };
 use crate::types::{Causal, Change, WriteError};
 pub(crate) use clocks::Stamp;
@@ -75,6 +78,7 @@ pub(crate) struct Pending {
     new_actors: Vec<u64>,
     /// The internal records that have yet to be written or deleted for reports.
     pub shared_reports: Vec<(Key, Option<bytes::Bytes>)>,
+    pub own_reports: OwnReports,
     pub feed: Vec<FeedEntry>,
     /// The parts of `feed` that are units.
     pub units: Vec<Range<usize>>,
@@ -181,6 +185,9 @@ impl<'a> WriteBatch<'a> {
         if new.reports != old.reports {
             self.overlay.put_meta(meta::REPORTS, &new.reports);
         }
+        if self.overlay.has_changes() {
+            self.store_forgotten_until(old.forgotten_until);
+        }
         let stamps = &mut self.pending.stamps;
         if stamps.raised.0 != stamps.totals.high_water {
             stamps.raised = (stamps.totals.high_water, self.uptime);
@@ -216,7 +223,20 @@ impl<'a> WriteBatch<'a> {
                 _ => CommitError::Unknown(error),
             })?;
         }
+        self.shared.own_reports.lock().apply(&self.pending.own_reports);
         Ok(self.pending)
+    }
+
+    fn store_forgotten_until(&mut self, stored: Option<Timestamp>) {
+        let mut until = self.pending.cached_meta.forgotten_until.unwrap_or(self.shared.opened_at);
+        // It was set by a clock that was ahead. Whatever was removed then, was removed before now.
+        if until > self.now.plus(self.shared.settings.clock_drift_max) {
+            until = self.now;
+        }
+        self.pending.cached_meta.forgotten_until = Some(until);
+        if stored != Some(until) {
+            self.overlay.put_meta(meta::FORGOTTEN_UNTIL, &until);
+        }
     }
 
     /// Copies the time of the cluster's restore, if this batch stores its record.

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use super::{Pending, WriteBatch};
 use crate::engine::{Family, StorageError};
+use crate::format::lost::is_member_report;
 use crate::format::stored::value_name;
 use crate::format::values::{blob_key, drop_value};
 use crate::format::{
@@ -128,8 +129,10 @@ impl WriteBatch<'_> {
     }
 
     /// Replaces the record of `key` and announces the change.
-    pub(crate) fn put(&mut self, key: &Key, Draft { header, value, flags }: Draft, cause: Cause) {
+    pub(crate) fn put(&mut self, key: &Key, draft: Draft, cause: Cause) {
         let old = self.slot(key).now.clone();
+        self.update_subject(key, old.as_deref(), Some(&draft));
+        let Draft { header, value, flags } = draft;
         if let Some(old) = &old {
             self.announce_missed_expiry(key, old);
         }
@@ -159,7 +162,9 @@ impl WriteBatch<'_> {
             (NewValue::Bytes(value), old) => {
                 // Pick the name first, so that it can't collide with a revision dropped below.
                 let body = self.put_value(key, &header, value);
-                let depth = self.shared.settings.history_depth;
+                // A report is dismissed or trimmed in order to be rid of its values.
+                let depth =
+                    if is_member_report(key) { 0 } else { self.shared.settings.history_depth };
                 let kept = old.zip(old_raw).map(|(old, raw)| {
                     history::push_revision(&mut self.overlay, key, old, raw, depth)
                 });
@@ -189,8 +194,16 @@ impl WriteBatch<'_> {
     /// Removes the current record with its value and history, leaving no tombstone.
     pub(crate) fn remove(&mut self, key: &Key, current: &Stored) {
         self.announce_missed_expiry(key, current);
+        if !key.is_internal() && !key.is_strong() {
+            let Header { version, expires_at, .. } = current.header;
+            let end = expires_at.unwrap_or(version.timestamp);
+            let end = if current.is_live(self.now) { self.now } else { end };
+            let until = &mut self.pending.cached_meta.forgotten_until;
+            *until = Some(until.unwrap_or(self.shared.opened_at).max(end));
+        }
         drop_value(&mut self.overlay, key, current);
         history::drop_history(&mut self.overlay, key, current);
+        self.update_subject(key, Some(current), None);
         self.set_record(key, None);
     }
 

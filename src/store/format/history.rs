@@ -143,6 +143,18 @@ pub(crate) fn find_version(
     Ok(None)
 }
 
+/// Reads the revision `number`, unless it is gone or a concurrent write has reused its slot.
+pub(crate) fn revision(
+    engine: &dyn Engine,
+    key: &Key,
+    ring: Revisions,
+    number: u64,
+) -> Result<Option<Stored>, StorageError> {
+    let raw = engine.get(Family::History, &revision_key(key, ring, number))?;
+    let stored = raw.map(|raw| Stored::decode_for(key.as_bytes(), &raw)).transpose()?;
+    Ok(stored.filter(|stored| stored.revisions.next == number))
+}
+
 /// Reads all earlier revisions of `key`, each with the key of its entry. Fails if one is missing.
 pub(crate) fn read(
     engine: &dyn Engine,

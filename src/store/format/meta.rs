@@ -58,6 +58,8 @@ pub(crate) const DOWNLOAD_ATTEMPTS: &str = "download_attempts";
 /// The seed of the quorum's generation in which some member has met a copy of a voter, and the
 /// voter's name.
 pub(crate) const COPIED_VOTER: &str = "copied_voter";
+/// The node may have removed all trace of a key that had a value at any time before this.
+pub(crate) const FORGOTTEN_UNTIL: &str = "forgotten_until";
 pub(crate) const SYSTEM: &str = "system";
 pub(crate) const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
@@ -147,6 +149,7 @@ pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
         check.meta::<(u32, Timestamp)>(attempts);
     }
     check.meta::<Timestamp>(UNWIPED_TERMS);
+    check.meta::<Timestamp>(FORGOTTEN_UNTIL);
     if check.engine.get(Family::Meta, IDENTITY.as_bytes())?.is_none() {
         check.found(Family::Meta, IDENTITY.as_bytes(), "the node's identity is missing", REPAIR);
     }

@@ -12,6 +12,7 @@
 //! | [`merkle`] | saved parts of the Merkle tree, for a quick start |
 //! | [`commits`] | the marker that shows that no commit is missing |
 //! | [`votes`] | the configuration of voters, and this node's votes |
+//! | [`subjects`] | who wrote a site's own records |
 //! | [`meta`] | single values |
 //!
 //! Requests, reports and the feed are all built on [`log`]. Rows are written to an [`Overlay`].
@@ -33,6 +34,7 @@ pub(crate) mod records;
 pub(crate) mod reports;
 pub(crate) mod requests;
 pub(crate) mod stored;
+pub(crate) mod subjects;
 pub(crate) mod values;
 pub(crate) mod votes;
 
@@ -49,6 +51,7 @@ pub use feed::{Cause, FeedEntry};
 use kvs_core::model::Key;
 pub(crate) use log::Log;
 pub use lost::LostWrite;
+pub(crate) use lost::MemberReport;
 pub(crate) use merkle::{Boundary, RangeSums, Span, StoredLeaf, Summand};
 pub(crate) use meta::{Grant, MetaChanges};
 pub(crate) use overlay::Overlay;

@@ -1,7 +1,7 @@
 //! Lost-write reports: a [`log`] of the writes that lost a merge.
 //!
-//! A report is stored in the same transaction as its merge. The lost value is an attachment, so
-//! listing reports only reads the values on the requested page. A gap in the numbers tells a reader
+//! A report is stored in the same transaction as its merge. The lost value and the base are
+//! attachments, so listing reports only reads the values on the requested page. A gap in the numbers tells a reader
 //! that reports were dropped to make room, so a dismissed report leaves an empty entry behind.
 
 use serde::{Deserialize, Serialize};
@@ -9,17 +9,28 @@ use serde::{Deserialize, Serialize};
 use super::check::{HARMLESS, Verifier};
 use super::codec::DECODE_BYTES_MAX;
 use super::log::{KEY_BYTES, Log};
+use super::lost::if_intact;
 use super::overlay::Overlay;
 use super::stored::matches_content;
 use super::{codec, log, meta, scan_while};
 use crate::engine::{Engine, Family, StorageError, or_damage};
-use crate::types::{CURRENT_BYTES_MAX, Causal};
+use crate::types::{Base, CURRENT_BYTES_MAX, Causal};
 use kvs_core::model::{Header, Key, Timestamp};
+use kvs_core::proto::wire;
 
 pub(crate) const FAMILY: Family = Family::Superseded;
 
 pub(crate) fn value_key(number: u64) -> Vec<u8> {
     [[log::ATTACHMENT].as_slice(), &number.to_be_bytes()].concat()
+}
+
+/// A report has this attachment unless its base is unknown.
+pub(crate) fn base_key(number: u64) -> Vec<u8> {
+    [[log::ATTACHMENT, b'b'].as_slice(), &number.to_be_bytes()].concat()
+}
+
+pub(crate) fn decode_base(raw: Option<&[u8]>) -> Base {
+    raw.and_then(|raw| wire::decode(raw).ok()).map(if_intact).unwrap_or_default()
 }
 
 /// The stored form of `Superseded`.
@@ -33,7 +44,7 @@ pub(crate) struct StoredReport {
     pub in_txn: bool,
     pub lost: Header,
     pub winner: Option<Header>,
-    /// False if the lost value was empty or damaged.
+    /// False if the lost value was empty or damaged, or has been dropped.
     pub has_value: bool,
 }
 
@@ -59,8 +70,10 @@ impl StoredReport {
     }
 }
 
-pub(crate) fn disk_bytes(entry_size: u64, value_size: Option<u64>) -> u64 {
-    KEY_BYTES + entry_size + value_size.map_or(0, |size| KEY_BYTES + size)
+/// The room that a report's attachments take.
+pub(crate) fn attached_bytes(value_size: Option<u64>, base: Option<&[u8]>) -> u64 {
+    value_size.map_or(0, |size| KEY_BYTES + size)
+        + base.map_or(0, |raw| KEY_BYTES + 1 + raw.len() as u64)
 }
 
 /// Copies the reports to another database, where a damaged one counts as dropped. Returns the new
@@ -89,6 +102,9 @@ pub(crate) fn copy(from: &dyn Engine, to: &mut Overlay<'_>) -> Result<(Log, bool
         if let Some(value) = value {
             new.attach(to, FAMILY, &value_key(number), &value);
         }
+        if let Ok(Some(base)) = or_damage(from.get(FAMILY, &base_key(number)))? {
+            new.attach(to, FAMILY, &base_key(number), &base);
+        }
     }
     Ok((new, new.bytes == old.bytes))
 }
@@ -116,7 +132,8 @@ pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
     scan_while(check.engine, FAMILY, &[log::ATTACHMENT], None, |at, _| {
         let number = at.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
         let raw = check.engine.get(FAMILY, &log::entry_key(number))?.unwrap_or_default();
-        if !StoredReport::decode(&raw).is_ok_and(|report| report.has_value) {
+        let is_base = at == base_key(number);
+        if !StoredReport::decode(&raw).is_ok_and(|report| report.has_value || is_base) {
             check.found(FAMILY, &name(number), "no report refers to this value", HARMLESS);
         }
         Ok(true)

@@ -3,11 +3,10 @@
 use bytes::Bytes;
 
 use super::Shared;
-use crate::engine::{Family, StorageError};
-use crate::format::history::revision_key;
+use crate::engine::StorageError;
 use crate::format::reports::{FAMILY, value_key};
-use crate::format::{Stored, StoredReport, log};
-use crate::types::{CURRENT_BYTES_MAX, Entry, Outcome, Revision, Superseded};
+use crate::format::{Stored, StoredReport, history};
+use crate::types::{Base, CURRENT_BYTES_MAX, Entry, Outcome, Revision, Superseded};
 use kvs_core::model::{Content, Header, Key};
 
 /// How many times to read a history that keeps changing during the read.
@@ -26,15 +25,8 @@ impl Shared {
             revisions = vec![self.revision(key, &current, None, with_value(&current))?];
             let mut successor = current.clone();
             for number in current.revisions.numbers().rev().take(limit.saturating_sub(1)) {
-                let raw = self
-                    .engine
-                    .get(Family::History, &revision_key(key, current.revisions, number))?;
-                let Some(raw) = raw else { break };
-                let stored = Stored::decode_for(key.as_bytes(), &raw)?;
-                // A concurrent write may have reused the slot.
-                if stored.revisions.next != number {
-                    break;
-                }
+                let found = history::revision(&*self.engine, key, current.revisions, number)?;
+                let Some(stored) = found else { break };
                 revisions.push(self.revision(
                     key,
                     &stored,
@@ -73,31 +65,11 @@ impl Shared {
         })
     }
 
-    /// Returns the numbers of the matching reports.
-    pub(crate) fn find_reports(
-        &self,
-        matches: impl Fn(&StoredReport) -> bool,
-    ) -> Result<Vec<u64>, StorageError> {
-        let mut numbers = Vec::new();
-        log::read(
-            self.engine.as_ref(),
-            FAMILY,
-            self.cached_meta().reports.first,
-            |number, raw| {
-                if StoredReport::decode(raw).is_ok_and(|report| matches(&report)) {
-                    numbers.push(number);
-                }
-                Ok(true)
-            },
-        )?;
-        Ok(numbers)
-    }
-
     /// Loads a report's values. Returns `None` if the report was dropped in the meantime.
     pub(crate) fn load_report(
         &self,
         number: u64,
-        report: StoredReport,
+        (report, base): (StoredReport, Base),
     ) -> Result<Option<Superseded>, StorageError> {
         let StoredReport { key, at, causal, in_txn, lost, winner, has_value } = report;
         let mut body = (lost.content.size() == 0).then(Bytes::new);
@@ -114,7 +86,8 @@ impl Shared {
             Some(header) => Some(Entry { body: self.winning_value(&key, &header)?, header }),
             None => None,
         };
-        Ok(Some(Superseded { key, at, causal, txn, lost: Entry { header: lost, body }, winner }))
+        let lost = Entry { header: lost, body };
+        Ok(Some(Superseded { key, at, causal, txn, lost, winner, base }))
     }
 
     /// Returns the winner's value if it is small and still in the history.

@@ -16,8 +16,8 @@ use crate::format::expiry::read_index;
 use crate::format::meta;
 use crate::state::{
     AdmissionState, AuditLog, BackupWorker, CachedMeta, CausalState, DiskState, FeedState,
-    FeedWindow, Holds, Identity, LargeReads, RecordCache, Root, RunningScans, SavedTree,
-    SitesState, SyncState, SystemState, Tree, VoteState, identity,
+    FeedWindow, Holds, Identity, LargeReads, OwnReports, RecordCache, Root, RunningScans,
+    SavedTree, SitesState, SyncState, SystemState, Tree, VoteState, identity,
 };
 use crate::types::{Change, Settings, WriteError};
 use kvs_core::model::status::NodeMode;
@@ -44,6 +44,8 @@ pub(crate) struct Shared {
     pub identity: Identity,
     /// See [`meta::FORMER_IDS`].
     pub former_ids: Vec<NodeId>,
+    /// What the clock showed when the store was opened.
+    pub opened_at: Timestamp,
 
     // These mirror the disk and are updated after each commit.
     pub tree: RwLock<Tree>,
@@ -51,6 +53,7 @@ pub(crate) struct Shared {
     pub saved_tree: Mutex<SavedTree>,
     pub causal_state: Mutex<CausalState>,
     pub cached_meta: Mutex<CachedMeta>,
+    pub own_reports: Mutex<OwnReports>,
     pub recent: RecordCache,
     pub scans: Mutex<RunningScans>,
     /// The number of reopenings. Each one ends all sessions.
@@ -106,11 +109,13 @@ impl Shared {
             merkle_key,
             identity,
             former_ids: meta::get(engine.as_ref(), meta::FORMER_IDS)?.unwrap_or_default(),
+            opened_at: clock.now(),
             root: tree.root(engine.as_ref()).into(),
             tree: tree.into(),
             saved_tree: saved_tree.into(),
             causal_state: causal_state.into(),
             cached_meta: Mutex::default(),
+            own_reports: OwnReports::load(engine.as_ref(), cached_meta.reports.first)?.into(),
             recent: RecordCache::new(settings.recent_bytes_max, &clock),
             scans: Mutex::default(),
             reopenings: 0.into(),
@@ -144,6 +149,10 @@ impl Shared {
 
     pub(crate) fn is_site(&self) -> bool {
         self.settings.site.is_some()
+    }
+
+    pub(crate) fn is_member(&self) -> bool {
+        self.settings.cluster.is_some() && !self.is_site()
     }
 
     /// The Merkle tree stays locked while its leaves are read, so this can wait for the disk.

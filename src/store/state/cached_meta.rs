@@ -16,6 +16,8 @@ pub(crate) struct CachedMeta {
     pub discarded_from: u64,
     pub mode: NodeMode,
     pub restored_at: Option<Timestamp>,
+    /// See [`meta::FORGOTTEN_UNTIL`]. The next commit sets it if it is missing.
+    pub forgotten_until: Option<Timestamp>,
     /// Not stored: after a restart the sweep starts from the beginning.
     pub due: Due,
 }
@@ -29,6 +31,7 @@ impl CachedMeta {
             discarded_from: 0,
             mode: meta::get(engine, meta::MODE)?.unwrap_or_default(),
             restored_at: restored::load(engine)?,
+            forgotten_until: meta::get(engine, meta::FORGOTTEN_UNTIL)?,
             due: Due::default(),
         })
     }

@@ -36,14 +36,14 @@ pub struct Usage {
 pub enum OverQuota {
     /// Its live values fill the quota.
     #[error(
-        "the site has reached its quota; raise that with `kvs site set NAME --quota SIZE`, or delete \
-         some of its values on a member"
+        "the site has reached its quota; raise that with --quota (see `kvs site set --help`), or \
+         delete some of its values on a member"
     )]
     Live,
     /// Its dead records take the room.
     #[error(
         "the site's deleted and expired keys fill its quota until storage.tombstones_kept has \
-         passed; wait, or raise the quota with `kvs site set NAME --quota SIZE`"
+         passed; wait, or raise the quota with --quota (see `kvs site set --help`)"
     )]
     Dead,
 }

@@ -28,11 +28,13 @@ use kvs_core::model::{Condition, ContentType, Dot, Expected, Key, SiteNumber, Ti
 #[test]
 fn the_schema_of_rows_is_pinned() {
     Schema::default()
+        .bincode::<crate::Base>()
         .bincode::<Causal>()
         .bincode::<Grant>()
         .bincode::<Identity>()
         .bincode::<Log>()
         .bincode::<LostWrite>()
+        .bincode::<crate::format::MemberReport>()
         .bincode::<NodeMode>()
         .bincode::<RecordSum>()
         .bincode::<Remembered>()

@@ -18,6 +18,10 @@ fn winner(than: &Header, body: Option<&[u8]>) -> Record {
     foreign(than.version.timestamp.micros() + SECOND, 9, body)
 }
 
+fn own(at: &str, uuid: Uuid) -> Dismissal {
+    Dismissal { key: key(at), uuid, includes_own: true, places: Vec::new() }
+}
+
 async fn merge(store: &Store, at: &str, record: Record) {
     assert_eq!(store.sessions().apply(vec![(key(at), record)]).await.unwrap().replaced, 1);
 }
@@ -164,9 +168,9 @@ async fn reports_survive_a_restart_and_reading_resumes() {
         assert_eq!(page.items.len(), 1, "round {round}");
         assert_eq!(page.items[0].lost.body.as_deref(), Some(&[round; 9000][..]));
         assert!(!page.truncated);
-        let other = Prefix::parse("app/a").unwrap();
+        let other = Prefix::parse("app/a/b").unwrap();
         let rest = node.store.reports().page(&other, None, 9, 1 << 20).await.unwrap();
-        assert!(rest.items.is_empty() && rest.next == page.next, "a key is not under itself");
+        assert!(rest.items.is_empty() && rest.next == page.next);
         since = Some(page.next);
         node.store.check_invariants(true);
         node.close();
@@ -198,8 +202,9 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
         let lost = write_header(&node.store, put("large", &[7; 10_000])).await;
         merge(&node.store, "large", winner(&lost, Some(b"won"))).await;
         let page = reports(&node.store).await;
-        assert_eq!((page.items.len(), page.truncated), (1, true));
-        assert_eq!(page.items[0].lost.body.as_ref().unwrap().len(), 10_000);
+        let [.., earlier, last] = &page.items[..] else { panic!("{page:?}") };
+        assert_eq!((earlier.key.as_str(), last.key.as_str()), ("key/29", "large"));
+        assert!(earlier.lost.body.is_some() && last.lost.body.is_none());
         node.store.check_invariants(true);
         node.close();
     }
@@ -246,15 +251,15 @@ async fn a_dismissed_report_leaves_no_gap_and_frees_its_space() {
     };
     let (first, second, other) = (lose("a").await, lose("a").await, lose("a/b").await);
     for (uuid, removed) in [(other, 0), (second, 1), (second, 0)] {
-        assert_eq!(store.reports().dismiss(key("a"), uuid).await.unwrap(), removed);
+        assert_eq!(store.reports().dismiss(own("a", uuid)).await.unwrap(), removed);
     }
     let last = lose("c").await;
     let page = reports(store).await;
     let listed: Vec<_> = page.items.iter().map(|item| item.lost.header.version.uuid).collect();
     assert_eq!((listed, page.truncated), (vec![first, other, last], false));
     assert_eq!(store.reports().page(&Prefix::all(), None, 1, 0).await.unwrap().next.position, 1);
-    assert_eq!(store.reports().dismiss(key("a"), first).await.unwrap(), 1);
-    assert_eq!(store.reports().count().await, 2);
+    assert_eq!(store.reports().dismiss(own("a", first)).await.unwrap(), 1);
+    assert_eq!(store.reports().count(), 2);
     // These evict the empty entries.
     for at in ["d", "e", "f"] {
         lose(at).await;

@@ -395,17 +395,49 @@ pub struct Superseded {
     pub causal: Causal,
     /// The transaction that the lost write belonged to, if any.
     pub txn: Option<Uuid>,
-    /// The lost write. Its value is included unless it was damaged on disk.
+    /// The lost write. Its value is included unless it was damaged, or dropped to make room.
     pub lost: Entry,
     /// The winning write, if any. Its value is omitted if it exceeds [`CURRENT_BYTES_MAX`] or has
     /// left the history.
     pub winner: Option<Entry>,
+    /// What the key held before the two writes went apart.
+    pub base: Base,
+}
+
+/// The latest common ancestor of a lost write and its winner.
+///
+/// Its format is frozen.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Base {
+    /// It had left the history, was too large, or has been dropped to make room.
+    #[default]
+    Unknown,
+    /// The key did not exist.
+    Absent,
+    /// This version, with its value.
+    Value(Box<Entry>),
+}
+
+/// A report has its base only if the two values together are at most this large.
+pub const BASE_BYTES_MAX: usize = 2 << 20;
+
+impl Base {
+    /// The version, if there is one.
+    pub fn entry(&self) -> Option<&Entry> {
+        if let Self::Value(entry) = self { Some(entry) } else { None }
+    }
+
+    /// The number of value bytes it contains.
+    pub fn content_bytes(&self) -> usize {
+        self.entry().map_or(0, Entry::content_bytes)
+    }
 }
 
 impl Superseded {
     /// The number of value bytes it contains.
     pub fn content_bytes(&self) -> usize {
-        self.lost.content_bytes() + self.winner.as_ref().map_or(0, Entry::content_bytes)
+        let winner = self.winner.as_ref().map_or(0, Entry::content_bytes);
+        self.lost.content_bytes() + winner + self.base.content_bytes()
     }
 }
 

@@ -5,7 +5,7 @@
 //! the result, which [`retries`] remembers. [`append`] chooses the keys of a log's entries. Records
 //! from peers go through [`merge`] instead, and expiry through the [`sweep`].
 //!
-//! [`waiting`] parks requests until their conditions hold, [`shedding`] sheds load, and
+//! [`resolve`] removes the reports of lost writes. [`waiting`] parks requests until their conditions hold, [`shedding`] sheds load, and
 //! [`recovery`] reopens storage after a failure.
 
 pub(crate) mod append;
@@ -14,6 +14,7 @@ pub(crate) mod decide;
 pub(crate) mod job;
 pub(crate) mod merge;
 mod recovery;
+pub(crate) mod resolve;
 mod retries;
 pub(crate) mod review;
 pub(crate) mod shedding;

@@ -1,4 +1,4 @@
-//! After a partition, each node reports its writes that lost a conflict.
+//! After a partition, every member lists the writes that lost a conflict.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ async fn reports(node: &Node) -> BTreeMap<String, Value> {
 }
 
 #[tokio::test]
-async fn after_a_partition_each_node_reports_its_lost_writes() {
+async fn after_a_partition_every_member_lists_the_lost_writes() {
     let (a, b, relays) = two().await;
     for key in ["known", "gone"] {
         a.client.put(&format!("/kv/{key}"), "before").await.expect(201);
@@ -70,7 +70,7 @@ async fn after_a_partition_each_node_reports_its_lost_writes() {
     converged(&[&a, &b], SOON).await;
 
     let lost = reports(&a).await;
-    assert_eq!(lost.keys().collect::<Vec<_>>(), ["gone", "large", "small", "t/a"]);
+    assert_eq!(lost.keys().collect::<Vec<_>>(), ["gone", "large", "other", "small", "t/a"]);
     let item = &lost["small"];
     assert_eq!(item["lost"]["uuid"], small.uuid());
     assert_eq!(item["lost"]["data"], json!({ "by": "n1" }));
@@ -79,11 +79,12 @@ async fn after_a_partition_each_node_reports_its_lost_writes() {
     assert_eq!((&item["causal"], item.get("txn")), (&json!("concurrent"), None));
     assert_eq!(lost["gone"]["lost"]["deleted"], true);
     assert_eq!(lost["t/a"]["txn"], txn["results"][0]["put"]["uuid"]);
-    let kept = on(&a, &["superseded", "--resolve", "large", "--get", "lost"]).expect(0);
+    assert_eq!((&item["base"], &lost["gone"]["base"]["text"]), (&Value::Null, &json!("before")));
+    assert_eq!([&item["member"], &item["lost_by"], &item["won_by"]], ["n1", "n1", "n2"]);
+    let kept = on(&b, &["superseded", "--resolve", "large", "--get", "lost"]).expect(0);
     assert!(kept.out == large, "a large value is whole");
-    let theirs = reports(&b).await;
-    assert_eq!(theirs.keys().collect::<Vec<_>>(), ["other"]);
-    assert_eq!(theirs["other"]["lost"]["uuid"], other);
+    assert_eq!(reports(&b).await, lost);
+    assert_eq!(lost["other"]["lost"]["uuid"], other);
     let history = a.client.get("/history/small").await.expect(200).json();
     let revision = &history["revisions"][1];
     assert_eq!((&revision["outcome"], &revision["by"]), (&json!("superseded"), &json!(won)));
@@ -91,13 +92,8 @@ async fn after_a_partition_each_node_reports_its_lost_writes() {
     assert_eq!(a.client.metric("kvs_superseded_total", &metric).await, 4);
     assert_eq!(b.client.metric("kvs_superseded_total", &metric).await, 1);
 
-    eventually(SOON, "the other member says where to look", async || {
-        let shown = on(&b, &["status"]).expect(0).text();
-        ensure(shown.contains("4 on n1; run `kvs superseded`") && shown.contains("1 on n2"), || {
-            shown
-        })
-    })
-    .await;
+    let members = b.client.get("/cluster").await.expect(200).json();
+    assert_eq!([0, 1].map(|at| members["members"][at]["lost_writes"].clone()), [4, 1]);
     a.logs(&["WARN", "acknowledged writes lost a merge"]).await;
     assert_eq!(a.log().matches("lost a merge").count(), 1, "four writes share one line");
 
@@ -106,6 +102,10 @@ async fn after_a_partition_each_node_reports_its_lost_writes() {
     let a = a.kill_and_restart().await;
     converged(&[&a, &b], SOON).await;
     assert_eq!(reports(&a).await, lost);
+
+    // They outlast their member.
+    on(&a, &["leave", "n1"]).expect(0);
+    assert_eq!(reports(&b).await["small"]["lost_by"], "n1");
 }
 
 #[tokio::test]
@@ -125,15 +125,13 @@ async fn superseded_writes_are_listed_and_resolved_on_the_command_line() {
     let lines = on(&a, &["-o", "json", "superseded"]).expect(0).text();
     let first: Value = serde_json::from_str(lines.lines().next().expect("a line")).expect("JSON");
     assert_eq!(first["winner"]["text"], "theirs");
-    let none = on(&b, &["superseded"]).expect(0);
-    assert!(none.out.is_empty() && none.err.contains("no superseded writes"), "{none:?}");
-    on(&b, &["superseded", "--resolve", "app/one"]).failed(1, &["on the others"]);
+    assert_eq!(on(&b, &["superseded", "app"]).expect(0).text().lines().count(), 3);
 
     let shown = on(&a, &["superseded", "--resolve", "app/one"]).expect(0);
     assert!(shown.text().contains("mine") && shown.text().contains("theirs"), "{shown:?}");
     assert!(shown.err.contains("--keep lost"), "{shown:?}");
-    let said = on(&a, &["superseded", "--resolve", "app/one", "--keep", "lost"]).expect(0).text();
-    assert!(said.starts_with("resolved app/one  uuid="), "{said}");
+    let said = on(&b, &["superseded", "--resolve", "app/one", "--keep", "lost"]).expect(0).text();
+    assert!(said.starts_with("resolved app/one"), "{said}");
     on_with(&a, &["superseded", "--resolve", "app/two", "--keep", "-"], b"merged").expect(0);
     converged(&[&a, &b], SOON).await;
     for (key, value) in [("app/one", "mine"), ("app/two", "merged")] {

@@ -181,7 +181,7 @@ impl Shop {
     }
 
     async fn reports(&self) -> u64 {
-        self.fleet.store(SITE).expect("it is up").reports().count().await
+        self.fleet.store(SITE).expect("it is up").reports().count() as u64
     }
 }
 

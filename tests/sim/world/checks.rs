@@ -6,10 +6,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use kvs_core::model::{Header, Key, Prefix};
 use kvs_core::proto::merkle::{ElementKey, MerkleTree};
 use kvs_store::engine::Family;
+use kvs_store::layout::is_member_report;
 
 use super::World;
 use crate::client::{lock, look};
 use crate::node::{BLOB_THRESHOLD_BYTES, Node, Up};
+
+/// The records that replicate the members' reports of lost writes.
+fn report_records(node: &Node) -> impl Iterator<Item = (Key, Header)> {
+    node.disk.records().into_iter().filter(|(key, _)| is_member_report(key))
+}
 
 impl World {
     /// Checks the invariants and every key on every node.
@@ -33,7 +39,8 @@ impl World {
                 lock(&self.audit).reports(node.slot, &page.expect("the disk can be read"));
             }
             lock(&self.audit).shows_whole(node.slot, &held);
-            if up.is_settled() && up.store.fingerprint() != self.fingerprint(&held) {
+            let all = held.into_iter().chain(report_records(node)).collect();
+            if up.is_settled() && up.store.fingerprint() != self.fingerprint(&all) {
                 let what = format!("the Merkle tree of node {} is wrong", node.slot);
                 lock(&self.audit).violated(None, &what);
             }
@@ -109,7 +116,9 @@ impl World {
     /// freed during the count.
     async fn audit_what_is_kept(&self, node: &Node, keys: &BTreeSet<Key>) -> bool {
         let Some(up) = &node.up else { return true };
-        let (kept, mut apart) = (node.disk.count(Family::Values), 0);
+        let kept = node.disk.count(Family::Values);
+        let is_apart = |header: &Header| header.content.size() >= BLOB_THRESHOLD_BYTES as u64;
+        let mut apart = report_records(node).filter(|(_, header)| is_apart(header)).count();
         for key in keys {
             let current = up.store.record_now(key).expect("the disk can be read");
             let revisions = up.store.history(key, usize::MAX, u64::MAX).await;

@@ -84,6 +84,8 @@ codes! {
         "The key does not exist.";
     RevisionNotFound = "revision_not_found", 404, None, "Revision not found",
         "This node does not have the value of that revision.";
+    ReportNotFound = "report_not_found", 404, None, "Report not found",
+        "The lost write has no report, probably because it has been resolved or dismissed.";
     SiteNotFound = "site_not_found", 404, None, "Site not found",
         "No site has this name.";
     NoSuchRoute = "no_such_route", 404, None, "No such route",
@@ -102,6 +104,10 @@ codes! {
     StrongPrefix = "strong_prefix", 409, None, "Strong prefix",
         "A prefix delete or an append names keys under `strong/`, or a transaction names some but does \
          not stay within one group.";
+    PastUnknown = "past_unknown", 409, None, "Past unknown",
+        "This node's history does not reach back to `at`. `earliest` says how far it does.";
+    MergeConflict = "merge_conflict", 409, None, "Merge conflict",
+        "Both sides have changed the same part of the document. `fields` names those parts.";
     PreconditionFailed = "precondition_failed", 412, None, "Precondition failed",
         "A condition was not met. `current` contains the current value.";
     SiteExists = "site_exists", 412, None, "Site exists",

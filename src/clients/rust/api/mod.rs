@@ -13,6 +13,8 @@
 pub mod code;
 pub mod log;
 pub mod manifest;
+pub mod past;
+pub mod reports;
 pub mod request;
 pub mod rollout;
 #[doc(hidden)]
@@ -33,6 +35,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 use uuid::Uuid;
 
+pub use self::reports::{SupersededBody, SupersededItem};
 use self::schema::{AnySchema, Base64Schema, DateTimeSchema, FingerprintSchema};
 use kvs_core::model::member::{CertificateLife, SeedAnswer, SyncResult};
 use kvs_core::model::status::{NodeMode, StorageRoom};
@@ -215,6 +218,16 @@ pub struct Problem<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "usize")]
     pub copies: Option<usize>,
+    /// With `past_unknown`, how far back this node can answer the request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "DateTimeSchema")]
+    pub earliest: Option<String>,
+    /// With `past_unknown`, up to 100 keys whose history does not reach back far enough.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keys: Vec<Key>,
+    /// With `merge_conflict`, up to 100 JSON pointers to what both sides have changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub fields: Vec<String>,
 }
 
 /// The body of `/copies`.
@@ -395,44 +408,6 @@ pub struct RevisionBody<'a> {
     pub unsent: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-#[schemars(rename = "SupersededPage")]
-pub struct SupersededBody<'a> {
-    pub items: Vec<SupersededItem<'a>>,
-    /// Pass this as `since` in the next request. Present even on the last page.
-    pub next: String,
-    /// Whether reports between `since` and `next` may be missing. The oldest reports are dropped
-    /// once `storage.superseded_bytes_max` is exceeded. At most 1,000 reports of a site are listed
-    /// at a time, and the others follow as those are removed.
-    pub truncated: bool,
-}
-
-/// A report of a write that lost a merge.
-#[derive(Debug, Serialize, Deserialize, JsonSchema)]
-pub struct SupersededItem<'a> {
-    pub key: Key,
-    pub lost: Envelope<'a>,
-    /// The write that replaced it, or `null` if the peer no longer had a record of the key.
-    pub winner: Option<Envelope<'a>>,
-    #[schemars(extend("enum" = ["concurrent", "unknown", "let_go"]))]
-    pub causal: Cow<'a, str>,
-    /// The transaction the lost write belonged to. All its writes share this uuid.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "Uuid")]
-    pub txn: Option<Uuid>,
-    /// When this node, or the site, merged the two writes.
-    #[schemars(with = "DateTimeSchema")]
-    pub at: String,
-    /// The site that made this report. Absent if this node made it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    #[schemars(with = "String")]
-    pub site: Option<String>,
-    /// `true` if the site may not write the key, or was removed. It may have made the report up, so
-    /// do not write either value back.
-    #[serde(default, skip_serializing_if = "Not::not")]
-    pub unverified: bool,
-}
-
 /// One node's view of the cluster.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Cluster {
@@ -494,6 +469,15 @@ pub struct OwnSite {
     pub error: Option<String>,
 }
 
+/// What a request without a token may do.
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+pub struct Anonymous {
+    /// As in a token: `read:prices write:shops/7`.
+    pub scope: String,
+    /// Whether the node has `auth.keys_dir`, so that a token can give other permissions.
+    pub accepts_tokens: bool,
+}
+
 /// The node that served the request.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Node {
@@ -540,6 +524,10 @@ pub struct Node {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Tokens")]
     pub tokens: Option<Tokens>,
+    /// Present if the request has no token, and got the permissions of `--anonymous-scopes`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Anonymous")]
+    pub anonymous: Option<Anonymous>,
     /// Present on a member that lets anyone administer the cluster, and says what to do.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
@@ -595,8 +583,8 @@ pub struct MemberBody {
     pub last_sync_at: Option<String>,
     /// How far the member's clock is ahead of this node's, or `null` if it is unreachable.
     pub clock_skew_ms: Option<i64>,
-    /// How many reports of its own the member has in `/superseded`, counted up to 1,000. Absent if it
-    /// has not said so, or without the `admin` or `metrics` scope.
+    /// How many of the reports in `/superseded` the member has made. Absent without the `admin` or
+    /// `metrics` scope.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "u32")]
     pub lost_writes: Option<u32>,
@@ -621,8 +609,8 @@ pub struct Mode {
 
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Left {
-    /// The number of reports of superseded writes on this node. They are not replicated, so they
-    /// are unavailable once it stops.
+    /// The number of reports in `/superseded` that only this node has, such as those marked
+    /// `let_go`. They are unavailable once it stops.
     pub superseded: u64,
 }
 

@@ -66,6 +66,10 @@ pub struct SiteStatus {
     pub name: String,
     /// The `origin` of the site's writes.
     pub id: Uuid,
+    /// Changes with its key, scope, hubs and quota. Send it in `If-Match` to change or remove the
+    /// site only if it is as you saw it.
+    #[serde(default)]
+    pub version: Uuid,
     #[schemars(with = "PublicKeySchema")]
     pub public_key: String,
     /// The prefixes that it may read, besides those in `write`.

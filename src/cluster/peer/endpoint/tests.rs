@@ -373,7 +373,7 @@ async fn a_peer_without_a_certificate_is_rejected() {
     let (ca, mut n1, n2) = pair();
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_slice(ca.0.as_bytes()).unwrap()).unwrap();
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = kvs_runtime::certificate::files::provider();
     let mut bare = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()

@@ -55,13 +55,14 @@ impl SiteView {
         let warnings = [
             self.is_nearing_cap.then(|| {
                 "it will stop sending after about 500 starts, because a member is missing; start \
-                 that member, or retire it with `kvs leave NAME --force`"
+                 that member, or retire it (see `kvs leave --help`)"
                     .to_owned()
             }),
             self.usage.is_near(self.record.quota_bytes).then(|| {
+                let doubled = self.record.quota_bytes.div_ceil(1 << 19).max(1);
                 format!(
                     "it uses over 80% of its quota; raise that with `kvs site set {name} --quota \
-                     SIZE`, or delete some of its values"
+                     {doubled}MiB`, or delete some of its values"
                 )
             }),
             (self.lost_writes > 0)

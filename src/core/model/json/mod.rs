@@ -654,7 +654,8 @@ mod tests {
         assert!(equal_texts(object, object));
         assert!(!equal_texts(object, "1") && !equal_texts(object, "\"1\""));
         let raw = r#"{"$serde_json::private::RawValue":"1"}"#;
-        assert!(!equal_texts(raw, "1") && !equal_texts(raw, object));
+        // serde_json refuses this one, so kvs treats it as text.
+        assert!(check(raw.as_bytes()).is_err());
     }
 
     #[test]

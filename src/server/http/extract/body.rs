@@ -13,6 +13,7 @@ use axum::http::header::CONTENT_TYPE;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
+use serde_json::value::RawValue;
 use tokio::time::timeout_at;
 
 use super::headers::{check_encoding, content_type};
@@ -20,9 +21,11 @@ use super::writes::{ParsedSwap, parse_ack, parse_swap, parse_txn};
 use super::{json, patch};
 use crate::http::respond::{JSON_PATCH, MERGE_PATCH};
 use crate::http::server::BYTE_TIME;
-use crate::ops::{BodyPermit, Caller, Error, Ops, compute, json_body_bytes};
+use crate::ops::{BodyPermit, Caller, Error, Extra, Ops, compute, json_body_bytes};
 use kvs_client::api::code::Code;
+use kvs_client::api::reports::MergeBody;
 use kvs_core::model::Key;
+use kvs_core::model::json::merge_three_way;
 use kvs_core::model::patch::Patch;
 use kvs_core::model::text;
 use kvs_runtime::config::LimitsConfig;
@@ -132,6 +135,27 @@ impl RequestBody {
         caller: &Caller,
     ) -> Result<(BTreeSet<Key>, BodyPermit), Error> {
         self.parse(caller, 1, |body, _| parse_ack(body)).await
+    }
+
+    /// Reads three documents and merges them. That takes memory in the way that parsing does.
+    pub(in crate::http) async fn merged(
+        self,
+        caller: &Caller,
+    ) -> Result<(String, BodyPermit), Error> {
+        let merge = |body: &Bytes, limits: &LimitsConfig| {
+            let MergeBody { base, ours, theirs } = json::object(body)?;
+            let (base, ours, theirs) = (base.map(RawValue::get), ours.get(), theirs.get());
+            if base.into_iter().chain([ours, theirs]).any(|it| it.len() > limits.value_bytes_max) {
+                return Err(Error::value_too_large(limits.value_bytes_max));
+            }
+            merge_three_way(base, ours, theirs).map_err(|conflict| {
+                let detail =
+                    "both sides have changed the `fields` in different ways; choose their values";
+                Error::fixed(Code::MergeConflict, detail)
+                    .with(Extra::Fields(conflict.fields.into()))
+            })
+        };
+        self.parse(caller, 0, merge).await
     }
 
     /// Reads a small JSON object.

@@ -26,7 +26,8 @@ pub(super) use headers::{
 };
 pub(super) use path::{prefix, unescape};
 pub(super) use query::{
-    AskedConsistency, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, WaitParam, find_wait,
+    AskedConsistency, At, Exact, Limit, NoParams, Params, PatchTtl, TouchTtl, Ttl, WaitParam,
+    find_wait,
 };
 pub(super) use range::byte_range;
 pub(super) use rights::{

@@ -20,12 +20,12 @@ use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
 use super::path::unescape;
 use super::unknown::unknown_field;
 use crate::envelope::ContentForm;
-use crate::ops::{Consistency, Error, ITEMS_MAX};
+use crate::ops::{Consistency, Error, ITEMS_MAX, Ops};
 use kvs_client::api::code::Code;
 use kvs_client::api::schema::{
     ConsistencySchema, LifetimeTextSchema, LimitSchema, TouchSchema, WaitSchema,
 };
-use kvs_core::model::{KeyError, duration};
+use kvs_core::model::{KeyError, Timestamp, duration, time};
 use kvs_store::Lifetime;
 
 /// The query string as a struct, which must have `#[serde(default)]`.
@@ -109,6 +109,26 @@ impl TryFrom<String> for WaitParam {
         duration::parse(&text).map(|wait| Self(Some(wait))).map_err(|error| {
             format!("invalid wait `{}`; use a duration from 1ms to 5m, such as `30s`", error.0)
         })
+    }
+}
+
+/// Reads what was there at this time: one in RFC 3339, such as `2027-01-05T18:30:00Z`, or a duration
+/// ago, such as `2h`. The answer is exact, or else `past_unknown`. Strong keys are left out.
+#[derive(Default, Deserialize, JsonSchema)]
+#[schemars(with = "String")]
+#[serde(from = "String")]
+pub(in crate::http) struct At(Option<String>);
+
+impl From<String> for At {
+    fn from(text: String) -> Self {
+        Self(Some(text))
+    }
+}
+
+impl At {
+    pub(in crate::http) fn time(&self, ops: &Ops) -> Result<Option<Timestamp>, Error> {
+        let parse = |text| time::parse(text, ops.clock().now(), None);
+        self.0.as_deref().map(parse).transpose().map_err(|why| Error::bad(why).at("at"))
     }
 }
 

@@ -14,6 +14,8 @@ use crate::http::routes::{
 };
 use kvs_client::api::code::Code;
 use kvs_client::api::log::{AckBody, Completeness, LogPage};
+use kvs_client::api::past::DiffPage;
+use kvs_client::api::reports::{MergeBody, Resolved};
 use kvs_client::api::request::{
     BackupOptions, LeaveBody, ModeBody, QuorumBody, RevokeBody, SwapBody, TxnBody,
 };
@@ -53,11 +55,14 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route!("/complete/{prefix}", GET COMPLETE log::complete),
     route!("/ls/{prefix}", GET LIST range::list),
     route!("/scan/{prefix}", GET SCAN range::scan, DELETE DELETE_RANGE range::delete),
+    route!("/diff/{prefix}", GET DIFF range::diff),
     route!("/history/{key}", GET HISTORY history::history),
     route!("/superseded/{prefix}",
         GET SUPERSEDED superseded::list,
         DELETE DISMISS superseded::dismiss
     ),
+    route!("/resolve/{key}", POST RESOLVE superseded::resolve),
+    route!("/merge", POST MERGE superseded::merge),
     route!("/watch/{prefix}", GET WATCH watch::watch),
     route!("/rollout/{prefix}",
         GET ROLLOUT rollout::get,
@@ -179,6 +184,7 @@ static READ: ApiEndpoint = ApiEndpoint {
             Code::KeyNotFound,
             Code::PreconditionFailed,
             Code::RangeNotSatisfiable,
+            Code::PastUnknown,
             Code::BadDuration,
         ],
     ],
@@ -515,7 +521,13 @@ static SCAN: ApiEndpoint = ApiEndpoint {
         },
         UNCHANGED,
     ],
-    errors: &[KEY_ERRORS, READ_ERRORS, QUORUM_ERRORS, PAGE_ERRORS, &[Code::BodyTooLarge]],
+    errors: &[
+        KEY_ERRORS,
+        READ_ERRORS,
+        QUORUM_ERRORS,
+        PAGE_ERRORS,
+        &[Code::BodyTooLarge, Code::PastUnknown],
+    ],
     example_path: Some("/scan/app?limit=1&values=true"),
     example: r#"{"prefix":"app","items":[{"key":"app/config",
         "uuid":"6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10","timestamp":1700000000000001,
@@ -523,6 +535,19 @@ static SCAN: ApiEndpoint = ApiEndpoint {
         "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
         "content_type":"application/json","size":7,"data":{"a":1}}],"next":"YXBwL2NvbmZpZw"}"#,
     ..endpoint("scan", Right::Read)
+};
+
+static DIFF: ApiEndpoint = ApiEndpoint {
+    summary: "Lists the keys under a prefix that have been created, changed or deleted since an \
+              earlier time, or have expired. Strong keys are left out.",
+    query: Some(schema_of::<range::DiffQuery>),
+    headers: &[&AFTER_SEEN],
+    replies: &[Success::json::<DiffPage<'_>>("Up to `limit` keys (default 1,000).")],
+    errors: &[KEY_ERRORS, READ_ERRORS, &[Code::BadCursor, Code::PastUnknown]],
+    example_path: Some("/diff/app?at=now"),
+    example: r#"{"prefix":"app","at":"2023-11-14T22:13:20.000000Z",
+        "earliest":"2023-11-13T22:13:20.000000Z","items":[]}"#,
+    ..endpoint("diff", Right::Read)
 };
 
 static DELETE_RANGE: ApiEndpoint = ApiEndpoint {
@@ -568,9 +593,10 @@ static HISTORY: ApiEndpoint = ApiEndpoint {
 };
 
 static SUPERSEDED: ApiEndpoint = ApiEndpoint {
-    summary: "Lists writes under a prefix that this node acknowledged but that lost to a \
-              concurrent write. Values that other nodes deleted while this node was away are \
-              listed as `let_go`. A member also lists the reports of all sites. There, `let_go` is \
+    summary: "Lists acknowledged writes that lost to a concurrent write, of the key that the path \
+              names and of those under it. A member \
+              lists those of all members and sites, and a site its own. Values that other nodes \
+              deleted while this node was away are listed as `let_go`. In a site's report, that is \
               a value that the members have lost, as in a restore.",
     query: Some(schema_of::<superseded::SupersededQuery>),
     replies: &[Success::json::<SupersededBody<'_>>(
@@ -587,7 +613,8 @@ static SUPERSEDED: ApiEndpoint = ApiEndpoint {
         "winner":{"key":"lost/config","uuid":"0f8fad5b-d9cb-469f-a165-70867728950e",
         "timestamp":1700000000000002,"origin":"7c9e6679-7425-40de-944b-e07fc1f90ae7",
         "origin_joined_at":"2023-11-02T00:00:00.000000Z","parent":null,"deleted":true},
-        "causal":"concurrent","at":"2023-11-14T22:13:20.000500Z"}],
+        "base":null,"causal":"concurrent","at":"2023-11-14T22:13:20.000500Z","member":"n1",
+        "lost_by":"n1"}],
         "next":"a1b2c3d4e5f60718-1","truncated":false}"#,
     ..endpoint("superseded", Right::Read)
 };
@@ -601,6 +628,36 @@ static DISMISS: ApiEndpoint = ApiEndpoint {
     example_path: Some("/superseded/lost/config?uuid=6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10"),
     example: r#"{"deleted":1}"#,
     ..endpoint("dismiss_superseded", Right::Write)
+};
+
+static RESOLVE: ApiEndpoint = ApiEndpoint {
+    summary: "Swaps a key and dismisses the report of one of its lost writes, in one commit. \
+              `expected` must name the current version, or say that the key is absent.",
+    query: Some(schema_of::<superseded::ResolveQuery>),
+    headers: &[&IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
+    body: Some(Payload::json::<SwapBody<'_>>(r#"{"expected":{"absent":true},"data":{"a":1}}"#)),
+    replies: &[Success::json::<Resolved>("The commit is durable.").with(&[&SEEN])],
+    errors: &[
+        KEY_ERRORS,
+        WRITE_ERRORS,
+        BODY_ERRORS,
+        &[Code::ReportNotFound, Code::PreconditionFailed, Code::FeatureDisabled],
+    ],
+    example_path: Some("/resolve/lost/config?uuid=6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10"),
+    example: r#"{"written":true}"#,
+    ..endpoint("resolve", Right::Write)
+};
+
+static MERGE: ApiEndpoint = ApiEndpoint {
+    summary: "Merges two changes of a JSON document, field by field. An array counts as one field. \
+              It stores nothing.",
+    body: Some(Payload::json::<MergeBody<'_>>(
+        r#"{"base":{"a":1,"b":1},"ours":{"a":2,"b":1},"theirs":{"a":1,"b":2}}"#,
+    )),
+    replies: &[Success::json::<AnySchema>("The merged document, in the layout of `ours`.")],
+    errors: &[&[Code::BadJson, Code::BodyTooLarge, Code::ValueTooLarge, Code::MergeConflict]],
+    example: r#"{"a":2,"b":2}"#,
+    ..endpoint("merge", Right::Token)
 };
 
 const LAST_EVENT_ID: Field =
@@ -796,6 +853,7 @@ macro_rules! site_example {
     ($more:literal) => {
         concat!(
             r#"{"name":"shop-7","id":"3f1c9a52-7c3c-8b6f-9d11-0f5f0c2b9a10",
+        "version":"b2a7e0c4-51d3-8f26-a9c8-7e4d1f60b35a",
         "public_key":"cc0be6c3063c2ab47041db56ae356e80867821057bddadb9923ff6d666d2aa45",
         "read":["config"],"write":["shops/7"],"hubs":["a.example.com:7947"],"default_hubs":false,
         "quota_bytes":268435456,"used_bytes":0,"dead_bytes":0,"history_bytes":0,
@@ -833,7 +891,10 @@ static PUT_SITE: ApiEndpoint = ApiEndpoint {
               and sends only the public key. A change applies at once if the site is connected, \
               and otherwise when it next connects.",
     headers: &[
-        &field("If-Match", "With `*`, only changes an existing site."),
+        &field(
+            "If-Match",
+            "Only changes a site that has this `version`, or with `*`, that exists.",
+        ),
         &field("If-None-Match", "With `*`, only adds a new site."),
     ],
     body: Some(Payload::json::<SiteBody>(
@@ -847,6 +908,7 @@ static PUT_SITE: ApiEndpoint = ApiEndpoint {
     errors: &[
         HUB_ERRORS,
         &[Code::BadJson, Code::BodyTooLarge, Code::SiteNotFound, Code::SiteExists],
+        &[Code::PreconditionFailed],
     ],
     example_path: Some("/sites/shop-7"),
     example_headers: &[("if-none-match", "*")],
@@ -857,8 +919,9 @@ static PUT_SITE: ApiEndpoint = ApiEndpoint {
 static REMOVE_SITE: ApiEndpoint = ApiEndpoint {
     summary: "Locks a site out for good. Reachable members end its connection within a second; the \
               rest do so when they reconnect. Its writes stay, and its name can be used again.",
+    headers: &[&field("If-Match", "Only removes a site that has this `version`.")],
     replies: &[Success::json::<Erased>("The removal is durable and in effect on this node.")],
-    errors: &[HUB_ERRORS, &[Code::SiteNotFound]],
+    errors: &[HUB_ERRORS, &[Code::SiteNotFound, Code::PreconditionFailed]],
     example_path: Some("/sites/shop-7"),
     example: r#"{"deleted":1}"#,
     ..endpoint("remove_site", Right::Admin)

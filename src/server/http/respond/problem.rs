@@ -62,6 +62,9 @@ impl ProblemResponse {
             failed: None,
             fresh_uuid: None,
             copies: None,
+            earliest: None,
+            keys: Vec::new(),
+            fields: Vec::new(),
         };
         match &self.error.extra {
             Extra::Condition(failed) => {
@@ -76,6 +79,10 @@ impl ProblemResponse {
             }
             Extra::PatchOperation(index) => problem.failed = Some(*index),
             Extra::Copies(copies) => problem.copies = Some(*copies),
+            Extra::Past(earliest, keys) => {
+                (problem.earliest, problem.keys) = (Some(earliest.rfc3339()), keys.to_vec());
+            }
+            Extra::Fields(fields) => problem.fields = fields.to_vec(),
             Extra::FreshUuid(uuid) => problem.fresh_uuid = Some(*uuid),
             _ => {}
         }

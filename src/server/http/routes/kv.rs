@@ -11,8 +11,8 @@ use serde::Deserialize;
 
 use crate::envelope::{self, ContentForm};
 use crate::http::extract::{
-    AskedConsistency, Exact, Params, PatchTtl, ReadHeaders, ReadKey, RequestBody, TouchTtl, Ttl,
-    WaitParam, WriteHeaders, WriteKey, byte_range,
+    AskedConsistency, At, Exact, Params, PatchTtl, ReadHeaders, ReadKey, RequestBody, TouchTtl,
+    Ttl, WaitParam, WriteHeaders, WriteKey, byte_range,
 };
 use crate::http::respond::{self, JSON, ProblemResponse};
 use crate::ops::{
@@ -20,7 +20,7 @@ use crate::ops::{
     WriteOptions,
 };
 use kvs_client::api::{Envelope, Written};
-use kvs_core::model::Key;
+use kvs_core::model::{Key, Timestamp};
 use kvs_store::{Change, Entry, Lifetime, Write};
 
 const BYTES: HeaderValue = HeaderValue::from_static("bytes");
@@ -31,6 +31,7 @@ pub(in crate::http) struct GetQuery {
     /// `envelope` returns the value and its version as JSON.
     #[schemars(extend("const" = "envelope"))]
     format: Option<String>,
+    at: At,
     consistency: AskedConsistency,
     exact: Exact,
     wait: WaitParam,
@@ -51,6 +52,10 @@ pub(in crate::http) async fn get(
     };
     let form = query.exact.form();
     let read = Read { key, consistency: query.consistency.0, load, conditions, wait: query.wait.0 };
+    if let Some(at) = query.at.time(&ops)? {
+        // Boxed to keep the future of an ordinary read small.
+        return Ok(Box::pin(get_at(&ops, &caller, read, at, (form, request.headers()))).await?);
+    }
     let outcome = ops.get(&caller, &read).await;
     let outcome = outcome.map_err(|error| ProblemResponse::of_conditional(error, form, &weak))?;
     let response = match outcome.value {
@@ -65,6 +70,27 @@ pub(in crate::http) async fn get(
         ReadOutcome::Found(found) => raw_response(&ops, found, load, request.headers()),
     };
     Ok(respond::with_scope(respond::with_position(response, outcome.position), outcome.by))
+}
+
+async fn get_at(
+    ops: &Ops,
+    caller: &Caller,
+    Read { key, consistency, load, conditions, wait }: Read,
+    at: Timestamp,
+    (form, headers): (ContentForm, &HeaderMap),
+) -> Result<Response, Error> {
+    if consistency.is_some() || wait.is_some() || !conditions.is_empty() {
+        return Err(Error::AT_WITH_CONDITIONS);
+    }
+    let found = ops.get_at(caller, &key, at, load).await?;
+    let mut response = if load == ResponseContent::Envelope {
+        envelope_response(ops, key, None, found, form).await?
+    } else {
+        raw_response(ops, found, load, headers)
+    };
+    // A client must not take it for the current version.
+    response.headers_mut().remove(ETAG);
+    Ok(response)
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -83,7 +109,8 @@ pub(in crate::http) async fn get_envelope(
     headers: ReadHeaders,
     request: Request,
 ) -> Result<Response, ProblemResponse> {
-    let query = GetQuery { format: Some("envelope".to_owned()), consistency, exact, wait };
+    let format = Some("envelope".to_owned());
+    let query = GetQuery { format, at: At::default(), consistency, exact, wait };
     get(ops, key, Params(query), headers, request).await
 }
 

@@ -1,4 +1,4 @@
-//! `/ls/{prefix}` and `/scan/{prefix}`: all keys under a prefix.
+//! `/ls/{prefix}`, `/scan/{prefix}` and `/diff/{prefix}`: all keys under a prefix.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -17,13 +17,14 @@ use serde::Deserialize;
 
 use crate::envelope::{self, ContentForm};
 use crate::http::extract::{
-    AskedConsistency, Exact, Limit, Params, ReadPrefix, WaitParam, WriteHeaders, WritePrefix,
+    AskedConsistency, At, Exact, Limit, Params, ReadPrefix, WaitParam, WriteHeaders, WritePrefix,
     prefers_ndjson, range_conditions,
 };
 use crate::http::respond::{self, JSON, NDJSON};
 use crate::ops::{Answered, Error, Listing, Lists, Ops, Reserved, Scan, ScanStream};
+use kvs_client::api::past::{DiffItem, DiffPage};
 use kvs_client::api::{self, Child, Children, EndLine, Erased};
-use kvs_core::model::{Condition, Key, Prefix};
+use kvs_core::model::{Condition, Key, Timestamp};
 use kvs_store::{ChildEntry, ChildPlace, Page};
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -75,6 +76,9 @@ pub(in crate::http) struct ScanQuery {
     limit: Limit,
     /// The `next` cursor from the previous page of the same prefix.
     after: Option<String>,
+    /// Begins after this key, which must be under the prefix but need not exist.
+    after_key: Option<String>,
+    at: At,
     consistency: AskedConsistency,
     /// `true` includes the values. A page then ends early at `limits.body_bytes_max`.
     values: bool,
@@ -96,12 +100,16 @@ pub(in crate::http) async fn scan(
     headers: HeaderMap,
 ) -> Result<Response, Error> {
     let conditions = range_conditions(&headers, query.consistency, query.wait.0)?;
-    let after = match query.after.as_deref().map(parse_cursor).transpose()? {
-        Some(ChildPlace::Key(key)) => Some(key),
-        Some(ChildPlace::Dir(_)) => return Err(Error::BAD_CURSOR),
-        None => None,
-    };
-    let scan = Scan { prefix, after, limit: query.limit.0, with_values: query.values };
+    let (mut after, at) = parse_scan_cursor(query.after.as_deref(), query.at.time(&ops)?)?;
+    // A loop may go on sending it beside the cursor.
+    if let Some(text) = &query.after_key {
+        let key = Key::parse(text)?;
+        if !prefix.covers(&key) {
+            return Err(Error::bad("`after_key` must be a whole key under the prefix"));
+        }
+        after = after.max(Some(key));
+    }
+    let scan = Scan { prefix, after, limit: query.limit.0, with_values: query.values, at };
     let form = query.exact.form();
     let lists = Lists::new(&ops, &caller);
     let mut response = if let Some(format) = &query.format {
@@ -112,6 +120,9 @@ pub(in crate::http) async fn scan(
             return Err(Error::bad(
                 "`format=values` has no pages; omit `limit`, `after` and `end`",
             ));
+        }
+        if scan.at.is_some() {
+            return Err(Error::bad("`format=values` cannot be combined with `at`"));
         }
         let listed = lists.json_values(&scan.prefix, &conditions).await?;
         range_response(listed, array_response).await?
@@ -125,7 +136,7 @@ pub(in crate::http) async fn scan(
         return Err(Error::bad("`end` requires `Accept: application/x-ndjson`"));
     } else {
         let scanned = lists.scan(&scan, &conditions).await?;
-        range_response(scanned, |page| page_response(&ops, scan.prefix, page, form)).await?
+        range_response(scanned, |page| page_response(&ops, scan, page, form)).await?
     };
     response.headers_mut().insert(VARY, HeaderValue::from_static("accept"));
     Ok(response)
@@ -133,7 +144,7 @@ pub(in crate::http) async fn scan(
 
 async fn page_response(
     ops: &Ops,
-    prefix: Prefix,
+    Scan { prefix, at, .. }: Scan,
     page: Reserved<Page>,
     form: ContentForm,
 ) -> Result<Response, Error> {
@@ -146,7 +157,7 @@ async fn page_response(
         let body = api::ScanPage {
             prefix: prefix.as_str().to_owned(),
             items,
-            next: page.next.clone().map(|key| encode_cursor(&ChildPlace::Key(key))),
+            next: page.next.clone().map(|key| encode_scan_cursor(key, at)),
         };
         respond::write_json(&body, to)
     });
@@ -240,6 +251,28 @@ fn encode_cursor(place: &ChildPlace) -> String {
     })
 }
 
+/// A cursor into the past has its time, so that a duration does not move from page to page.
+fn encode_scan_cursor(key: Key, at: Option<Timestamp>) -> String {
+    let time = at.map(|at| format!(".{}", at.micros()));
+    encode_cursor(&ChildPlace::Key(key)) + &time.unwrap_or_default()
+}
+
+fn parse_scan_cursor(
+    text: Option<&str>,
+    asked: Option<Timestamp>,
+) -> Result<(Option<Key>, Option<Timestamp>), Error> {
+    let Some(text) = text else { return Ok((None, asked)) };
+    let (place, at) = match text.split_once('.') {
+        Some((place, micros)) => {
+            let at = micros.parse().ok().and_then(|micros| Timestamp::new(micros).ok());
+            (place, Some(at.ok_or(Error::BAD_CURSOR)?))
+        }
+        None => (text, asked),
+    };
+    let ChildPlace::Key(key) = parse_cursor(place)? else { return Err(Error::BAD_CURSOR) };
+    Ok((Some(key), at))
+}
+
 fn parse_cursor(text: &str) -> Result<ChildPlace, Error> {
     let bytes = URL_SAFE_NO_PAD.decode(text).map_err(|_| Error::BAD_CURSOR)?;
     let place = match bytes.strip_suffix(b"/") {
@@ -247,6 +280,48 @@ fn parse_cursor(text: &str) -> Result<ChildPlace, Error> {
         None => Key::from_bytes(&bytes).map(ChildPlace::Key),
     };
     place.map_err(|_| Error::BAD_CURSOR)
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct DiffQuery {
+    /// The time to compare with, in RFC 3339 or as a duration ago, such as `2h`. Required.
+    at: At,
+    limit: Limit,
+    /// The `next` cursor from the previous page of the same prefix.
+    after: Option<String>,
+    /// `true` includes the earlier values.
+    values: bool,
+    exact: Exact,
+}
+
+pub(in crate::http) async fn diff(
+    State(ops): State<Arc<Ops>>,
+    ReadPrefix(caller, prefix): ReadPrefix,
+    Params(query): Params<DiffQuery>,
+) -> Result<Response, Error> {
+    let (after, at) = parse_scan_cursor(query.after.as_deref(), query.at.time(&ops)?)?;
+    let scan = Scan { prefix, after, limit: query.limit.0, with_values: query.values, at };
+    let at =
+        at.ok_or(Error::bad("`at` is missing; pass a time, or a duration ago such as `2h`"))?;
+    let form = query.exact.form();
+    let text = ops.differences(&caller, &scan, at).await?.render(move |found, to| {
+        let items = found.page.items.iter().map(|(key, it)| DiffItem {
+            key: key.clone(),
+            then: it.then.as_ref().map(|entry| envelope::of_entry(key, entry, form)),
+            now: it.now.as_ref().map(|header| envelope::of_header(key, header)),
+            unknown: it.is_unknown,
+        });
+        let body = DiffPage {
+            prefix: scan.prefix.as_str().to_owned(),
+            at: at.rfc3339(),
+            earliest: found.earliest.rfc3339(),
+            items: items.collect(),
+            next: found.page.next.clone().map(|key| encode_scan_cursor(key, Some(at))),
+        };
+        respond::write_json(&body, to)
+    });
+    Ok(respond::ok(JSON, text.await?))
 }
 
 #[derive(Default, Deserialize, JsonSchema)]

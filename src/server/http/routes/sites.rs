@@ -4,6 +4,7 @@ use std::borrow::Cow;
 
 use axum::http::{StatusCode, Uri};
 use axum::response::{Json, Response};
+use uuid::Uuid;
 
 use crate::http::extract::{NoParams, Params, RequestBody, WriteHeaders, unescape};
 use crate::http::respond;
@@ -32,18 +33,13 @@ pub(in crate::http) async fn put(
     headers: WriteHeaders,
     body: RequestBody,
 ) -> Result<(StatusCode, Json<SiteStatus>), Error> {
-    let is_new = match headers.conditions.as_slice() {
-        [] => None,
-        [Condition::NoneMatch(Tags::Any)] => Some(true),
-        [Condition::Match(Tags::Any)] => Some(false),
-        _ => {
-            return Err(Error::bad(
-                "a site has no ETag; send either `If-Match: *` or `If-None-Match: *`",
-            ));
-        }
+    let (is_new, versions) = match headers.conditions.as_slice() {
+        [Condition::NoneMatch(Tags::Any)] => (Some(true), None),
+        [] => (None, None),
+        conditions => (Some(false), expected_versions(conditions)?),
     };
     let body = body.json(admin.caller()).await?;
-    let (is_created, site) = admin.put_site(&name(&uri), is_new, body).await?;
+    let (is_created, site) = admin.put_site(&name(&uri), is_new, versions, body).await?;
     Ok((if is_created { StatusCode::CREATED } else { StatusCode::OK }, Json(site)))
 }
 
@@ -51,8 +47,9 @@ pub(in crate::http) async fn remove(
     admin: Admin,
     _: Params<NoParams>,
     uri: Uri,
+    headers: WriteHeaders,
 ) -> Result<Json<Erased>, Error> {
-    admin.remove_site(&name(&uri)).await?;
+    admin.remove_site(&name(&uri), expected_versions(&headers.conditions)?).await?;
     Ok(Json(Erased { deleted: 1 }))
 }
 
@@ -70,6 +67,18 @@ pub(in crate::http) async fn admit(
 ) -> Result<Json<Admissions>, Error> {
     let AdmitBody { sites } = body.json(admin.caller()).await?;
     admin.admit_sites(sites).await.map(Json)
+}
+
+/// The versions in `If-Match`, or `None` if any will do.
+fn expected_versions(conditions: &[Condition]) -> Result<Option<Vec<Uuid>>, Error> {
+    match conditions {
+        [] | [Condition::Match(Tags::Any)] => Ok(None),
+        [Condition::Match(Tags::These(versions))] => Ok(Some(versions.clone())),
+        _ => Err(Error::bad(
+            "send either `If-Match` with `*` or the site's `version`, or `If-None-Match: *` to add \
+             a site",
+        )),
+    }
 }
 
 /// A broken escape gives an empty name, which is rejected like any other invalid one.

@@ -1,28 +1,35 @@
-//! `/superseded/{prefix}`: writes that this node or a site accepted but that later lost a merge.
+//! `/superseded/{prefix}`, `/resolve/{key}` and `/merge`: writes that a node accepted but that later
+//! lost a merge, and what to do about them.
 
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::response::{Json, Response};
+use axum::response::{IntoResponse as _, Json, Response};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use uuid::Uuid;
 
 use crate::envelope::{self, ContentForm};
-use crate::http::extract::{Exact, Limit, Params, ReportPrefix};
-use crate::http::respond::{self, JSON};
-use crate::ops::{Error, LossReport, LostWrites, Ops, ReportCursor};
+use crate::http::extract::{
+    Exact, Limit, NoParams, Params, ReportPrefix, RequestBody, SwapKey, WriteHeaders,
+};
+use crate::http::respond::{self, JSON, ProblemResponse};
+use crate::ops::{
+    Caller, Error, LossReport, LostWrites, Ops, ReportCursor, Right, Seen, WriteOptions,
+};
+use kvs_client::api::reports::Resolved;
 use kvs_client::api::request::parse_uuid;
 use kvs_client::api::schema::ReportCursorSchema;
 use kvs_client::api::{Erased, SupersededBody, SupersededItem};
 use kvs_core::model::Key;
+use kvs_store::Write;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(in crate::http) struct SupersededQuery {
     limit: Limit,
     /// The `next` cursor from a previous response. Defaults to the oldest report. After a member has
-    /// restarted, it lists the unresolved reports of sites again.
+    /// restarted, it lists the unresolved reports of the other nodes again.
     #[schemars(with = "ReportCursorSchema")]
     since: Option<String>,
     exact: Exact,
@@ -49,7 +56,14 @@ pub(in crate::http) async fn list(
 
 fn describe(report: &LossReport, form: ContentForm) -> SupersededItem<'_> {
     let item = envelope::superseded(&report.writes, form);
-    SupersededItem { site: report.site.clone(), unverified: report.is_unverified, ..item }
+    SupersededItem {
+        site: report.site.clone(),
+        member: report.member.clone(),
+        lost_by: report.lost_by.clone(),
+        won_by: report.won_by.clone(),
+        unverified: report.is_unverified,
+        ..item
+    }
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -69,8 +83,61 @@ pub(in crate::http) async fn dismiss(
     Params(query): Params<DismissQuery>,
 ) -> Result<Json<Erased>, Error> {
     let key = Key::parse(path.as_str())?;
-    let invalid = Error::bad("`uuid` is missing or invalid; pass the uuid of the lost write");
-    let uuid = query.uuid.as_deref().and_then(parse_uuid).ok_or(invalid)?;
+    let uuid = lost_uuid(query.uuid.as_deref())?;
     let deleted = LostWrites::new(&ops).dismiss(&caller, key, uuid, query.site).await?;
     Ok(Json(Erased { deleted }))
+}
+
+fn lost_uuid(text: Option<&str>) -> Result<Uuid, Error> {
+    let invalid = Error::bad("`uuid` is missing or invalid; pass the uuid of the lost write");
+    text.and_then(parse_uuid).ok_or(invalid)
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default)]
+pub(in crate::http) struct ResolveQuery {
+    /// The uuid of the lost write. Required.
+    #[schemars(with = "Uuid")]
+    uuid: Option<String>,
+    /// The report's `site`, if it has one.
+    site: Option<String>,
+    exact: Exact,
+}
+
+pub(in crate::http) async fn resolve(
+    State(ops): State<Arc<Ops>>,
+    SwapKey(caller, key): SwapKey,
+    Params(query): Params<ResolveQuery>,
+    headers: WriteHeaders,
+    body: RequestBody,
+) -> Result<Response, ProblemResponse> {
+    caller.check(&key, Right::WRITE)?;
+    headers.check_unconditional("expected")?;
+    let report = (lost_uuid(query.uuid.as_deref())?, query.site);
+    let (swap, body) = body.swap(&caller).await?;
+    let uuid = headers.uuid_or(swap.uuid)?;
+    let write = Write { key, change: swap.change, conditions: vec![swap.condition], uuid };
+    let options = WriteOptions { is_retry: headers.is_retry, body, ..WriteOptions::default() };
+    let written = LostWrites::new(&ops).resolve(&caller, write, report, options).await;
+    let written = written.map_err(|error| ProblemResponse::of_swap(error, query.exact.form()))?;
+    let response = Json(Resolved { written: written.is_some() }).into_response();
+    Ok(match written {
+        Some(dot) => respond::with_seen(response, &Seen::of(dot)),
+        None => response,
+    })
+}
+
+pub(in crate::http) async fn merge(
+    State(ops): State<Arc<Ops>>,
+    caller: Caller,
+    _: Params<NoParams>,
+    body: RequestBody,
+) -> Result<Response, Error> {
+    caller.check_token()?;
+    let (merged, _permit) = body.merged(&caller).await?;
+    let text = LostWrites::new(&ops).reserve(&caller, merged).await?.render(|merged, to| {
+        to.extend_from_slice(merged.as_bytes());
+        Ok(())
+    });
+    Ok(respond::ok(JSON, text.await?))
 }

@@ -35,7 +35,9 @@ pub(super) async fn lose(ops: &Ops, key: &str, value: &str, body: Option<&'stati
     let put = Change::put(ContentType::json(), value.to_owned().into(), Lifetime::Unbounded);
     let key = Key::parse(key).unwrap();
     let store = &ops.handles().store;
-    let write = Write { key: key.clone(), change: put, conditions: Vec::new(), uuid: None };
+    // The examples of the API description name this write.
+    let uuid = "6f3c9a52-7c3c-4b6f-9d11-0f5f0c2b9a10".parse().ok();
+    let write = Write { key: key.clone(), change: put, conditions: Vec::new(), uuid };
     let lost = write_header(store, write).await;
     store.sessions().apply(vec![(key, winner(&lost, body))]).await.unwrap();
 }

@@ -99,7 +99,8 @@ const ROUTES: &[Mistake] = &[
         "no_such_route",
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
          `/txn`, `/copies`, `/log/{prefix}`, `/ack`, `/complete/{prefix}`, \
-         `/ls/{prefix}`, `/scan/{prefix}`, `/history/{key}`, `/superseded/{prefix}`, \
+         `/ls/{prefix}`, `/scan/{prefix}`, `/diff/{prefix}`, `/history/{key}`, \
+         `/superseded/{prefix}`, `/resolve/{key}`, `/merge`, \
          `/watch/{prefix}`, `/rollout/{prefix}`, `/rollouts`, `/cluster`, `/cluster/sync`, \
          `/cluster/mode`, `/cluster/leave`, \
          `/quorum`, `/sites`, `/sites/{name}`, `/admissions`, `/admin/backup`, \
@@ -201,7 +202,7 @@ const PARAMETERS: &[Mistake] = &[
         "",
         "",
         "unknown_field",
-        "unknown field `color`; expected one of `format`, `consistency`, `exact`, `wait`",
+        "unknown field `color`; expected one of `format`, `at`, `consistency`, `exact`, `wait`",
     ),
     ("GET", "/kv/app?format=json", "", "", "bad_request", "`format` must be `envelope` or omitted"),
     (

@@ -119,7 +119,7 @@ impl Admin {
         let leave =
             async move { send_and_await(&requests, |reply| LeaveRequest { force, reply }).await };
         self.run_exclusive(&self.ops.admin_queues.leaving, leave).await?.map_err(leave_error)?;
-        Ok(Left { superseded: self.ops.store().reports().count().await })
+        Ok(Left { superseded: self.ops.store().reports().count_local() as u64 })
     }
 
     async fn retire(&self, name: &str, force: bool) -> Result<Left, Error> {

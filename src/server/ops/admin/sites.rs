@@ -1,5 +1,7 @@
 //! Adding, changing and removing sites. Any member can do that, even in `read_only` mode.
 
+use uuid::{Builder, Uuid};
+
 use super::Admin;
 use crate::ops::rollout::with_warnings;
 use crate::ops::shared::commit::SetSite;
@@ -9,7 +11,7 @@ use kvs_client::api::code::Code;
 use kvs_client::api::sites::{SiteBody, SiteStatus};
 use kvs_cluster::site::{Health, Hub, SiteChange, SiteView};
 use kvs_core::model::site::SiteKey;
-use kvs_core::model::{Member, Timestamp};
+use kvs_core::model::{Member, SiteRecord, Timestamp};
 use kvs_core::proto::site::{Join, SiteFault};
 
 /// The most sites that an error names.
@@ -36,11 +38,13 @@ impl Admin {
         Ok(describe(hub, self.site_view(hub, name).await?))
     }
 
-    /// Adds or changes a site, and returns whether it is new. `is_new` can demand one or the other.
+    /// Adds or changes a site, and returns whether it is new. `is_new` can demand one or the other,
+    /// and `versions` that it has one of them.
     pub(crate) async fn put_site(
         &self,
         name: &str,
         is_new: Option<bool>,
+        versions: Option<Vec<Uuid>>,
         body: SiteBody,
     ) -> Result<(bool, SiteStatus), Error> {
         check_name(name)?;
@@ -50,7 +54,7 @@ impl Admin {
         let change =
             SiteChange { is_new, key, read, write, hubs, quota_bytes, accepts_loss: accept_loss };
         let hub = self.serving_hub()?;
-        let is_created = self.set_site(name, Some(change)).await?;
+        let is_created = self.set_site(name, versions, Some(change)).await?;
         let view = self.site_view(hub, name).await?;
         tracing::info!("site {name} was {}", if is_created { "added" } else { "changed" });
         let join = Join {
@@ -66,9 +70,13 @@ impl Admin {
     }
 
     /// Locks a site out for good. What it has written stays.
-    pub(crate) async fn remove_site(&self, name: &str) -> Result<(), Error> {
+    pub(crate) async fn remove_site(
+        &self,
+        name: &str,
+        versions: Option<Vec<Uuid>>,
+    ) -> Result<(), Error> {
         check_name(name)?;
-        self.set_site(name, None).await?;
+        self.set_site(name, versions, None).await?;
         tracing::info!("site {name} was removed");
         Ok(())
     }
@@ -79,10 +87,20 @@ impl Admin {
         Ok(self.ops.store().blocking(|store| with_warnings(store, view)).await?)
     }
 
-    async fn set_site(&self, name: &str, change: Option<SiteChange>) -> Result<bool, Error> {
+    async fn set_site(
+        &self,
+        name: &str,
+        versions: Option<Vec<Uuid>>,
+        change: Option<SiteChange>,
+    ) -> Result<bool, Error> {
         let set = SetSite { hub: self.serving_hub()?.clone(), name: name.to_owned(), change };
         let Self { ops, caller } = self.clone();
-        let commit = async move { ops.commit(&caller, set, WriteOptions::default()).await };
+        let commit = async move {
+            if let Some(versions) = versions {
+                check_version(&set.hub, &set.name, &versions)?;
+            }
+            ops.commit(&caller, set, WriteOptions::default()).await
+        };
         let done = self.run_exclusive(&self.ops.admin_queues.sites, commit).await?;
         done.map_err(|error| explain(error, name))
     }
@@ -126,6 +144,25 @@ fn check_name(name: &str) -> Result<(), Error> {
     Member::check_name(name).map_err(|why| Error::bad(why.to_string()))
 }
 
+/// A hash of the settings, so that all members agree on it without storing it.
+fn version_of(site: &SiteRecord) -> Uuid {
+    let SiteRecord { id, key, scope, hubs, quota_bytes, .. } = site;
+    let settings = serde_json::json!([id, key, scope, hubs, quota_bytes]).to_string();
+    let mut bytes = [0; 16];
+    blake3::Hasher::new().update(settings.as_bytes()).finalize_xof().fill(&mut bytes);
+    Builder::from_custom_bytes(bytes).into_uuid()
+}
+
+/// Leaves it to the change itself to say that there is no such site.
+fn check_version(hub: &Hub, name: &str, versions: &[Uuid]) -> Result<(), Error> {
+    let site = hub.records().into_iter().find(|site| site.name == name);
+    if site.is_none_or(|site| versions.contains(&version_of(&site))) {
+        return Ok(());
+    }
+    let detail = format!("the settings of site {name} have changed; read them again");
+    Err(Error::new(Code::PreconditionFailed, detail))
+}
+
 fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
     let health = view.health();
     let problems: Vec<_> = view.problems().into_iter().map(|(_, text)| text).collect();
@@ -135,6 +172,7 @@ fn describe(hub: &Hub, view: SiteView) -> SiteStatus {
     SiteStatus {
         name: record.name.clone(),
         id: record.id.uuid(),
+        version: version_of(&record),
         public_key: record.key.to_string(),
         read: texts(record.scope.read()),
         write: texts(record.scope.write()),

@@ -83,7 +83,7 @@ impl<'a> Consul<'a> {
     /// Ends the sessions that are not renewed, and frees their keys. Runs until it is dropped.
     pub async fn run_session_expiry(self) -> Infallible {
         if self.ops.is_site() {
-            return std::future::pending().await;
+            std::future::pending::<()>().await;
         }
         tokio::select! {
             biased;

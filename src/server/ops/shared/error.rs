@@ -13,10 +13,10 @@ use crate::ops::{Consistency, Seen};
 use kvs_client::api::code::{Code, UUID_FORGOTTEN};
 use kvs_cluster::quorum::QuorumError;
 use kvs_core::model::patch::PatchError;
-use kvs_core::model::{Key, KeyError};
+use kvs_core::model::{Key, KeyError, Timestamp};
 use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
 use kvs_store::feed::FeedPosition;
-use kvs_store::{Entry, StorageError, WriteError};
+use kvs_store::{Entry, PastError, StorageError, WriteError};
 
 #[derive(Debug, thiserror::Error)]
 #[error("{detail}")]
@@ -46,6 +46,10 @@ pub(crate) enum Extra {
     Seen(Seen),
     /// How many nodes have the writes so far.
     Copies(usize),
+    /// How far back a request can be answered, and keys that are in the way.
+    Past(Timestamp, Box<[Key]>),
+    /// The parts of a document that both sides of a merge have changed.
+    Fields(Box<[String]>),
     InvalidToken,
     OutOfMemory,
     MissingScope(String),
@@ -71,6 +75,10 @@ impl Error {
         Code::BadCursor,
         "invalid cursor; use the `next` from a previous page of the same prefix or, for a watch, \
          an event `id` or a `Kvs-Position`",
+    );
+    pub(crate) const AT_WITH_CONDITIONS: Self = Self::fixed(
+        Code::BadRequest,
+        "`at` cannot be combined with `wait`, `consistency`, If-Match or If-None-Match",
     );
     pub(crate) const MISSING_TOKEN: Self = Self::fixed(
         Code::Unauthenticated,
@@ -302,6 +310,25 @@ impl From<WriteError> for Error {
                 Self::internal(format!("unexpected write error: {error}"))
             }
         }
+    }
+}
+
+impl From<PastError> for Error {
+    fn from(error: PastError) -> Self {
+        let (earliest, keys) = match error {
+            PastError::Unknown { earliest, keys } => (earliest, keys),
+            PastError::Storage(error) => return error.into(),
+        };
+        let why = if keys.is_empty() {
+            "this node cannot tell which keys existed then, because it may have forgotten deleted ones"
+        } else {
+            "this node's history of the `keys` does not reach back that far"
+        };
+        let detail = format!(
+            "{why}; it can answer from {} on. The member that made the writes may know more",
+            earliest.rfc3339()
+        );
+        Self::new(Code::PastUnknown, detail).with(Extra::Past(earliest, keys.into()))
     }
 }
 

@@ -1,9 +1,11 @@
-//! Clients' reads: single keys here, and ranges in [`scan`] and [`children`].
+//! Clients' reads: single keys here, ranges in [`scan`] and [`children`], and earlier states in
+//! [`past`].
 //!
 //! Reads never wait for the writer. A read of one key or a short range stays on its worker thread if it
 //! finds everything in memory, and otherwise moves to a blocking thread; see [`Store::read`].
 
 pub(crate) mod children;
+pub(crate) mod past;
 mod scan;
 
 use uuid::Uuid;

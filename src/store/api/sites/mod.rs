@@ -4,7 +4,6 @@ pub(crate) mod attempts;
 mod hub;
 pub(crate) mod outbox;
 pub(crate) mod queue;
-pub(crate) mod reports;
 mod site;
 mod sums;
 mod time;
@@ -18,10 +17,11 @@ use super::Store;
 use crate::engine::StorageError;
 use crate::format::Stored;
 use crate::format::records::visit_headers;
+use crate::format::subjects::StoredSubject;
 use crate::types::WriteError;
 use kvs_core::model::site::KeyRange;
 use kvs_core::model::{Header, Key};
-use kvs_core::proto::site::Offer;
+use kvs_core::proto::site::{Offer, SiteClaim};
 
 /// A hub's view of the store: what it takes from its sites, and what it tells them.
 #[derive(Clone, Copy, Debug)]
@@ -70,6 +70,29 @@ impl SharedRanges<'_> {
     ) -> Result<Option<Offer>, StorageError> {
         let read =
             move |store: &Store| store.shared_ranges().offer_now(key.clone(), value_bytes_max);
+        self.store.read(read).await
+    }
+
+    /// Like [`Self::offer`], and on a site adds the `sub` of the client that wrote the record.
+    ///
+    /// # Errors
+    /// Fails in the same cases.
+    pub async fn offer_with_subject(
+        self,
+        key: Key,
+        value_bytes_max: usize,
+    ) -> Result<Option<(Offer, Option<SiteClaim>)>, StorageError> {
+        let read = move |store: &Store| {
+            let subject = || StoredSubject::read(store.shared.engine.as_ref(), &key);
+            // A write may come between two reads, on either side of the record's.
+            let before = subject()?;
+            let offer = store.shared_ranges().offer_now(key.clone(), value_bytes_max)?;
+            let after = subject()?;
+            Ok(offer.map(|offer| {
+                let uuid = offer.header.version.uuid;
+                (offer, before.of(uuid).or_else(|| after.of(uuid)))
+            }))
+        };
         self.store.read(read).await
     }
 

@@ -714,6 +714,7 @@ impl Model {
                 txn: in_txn.then_some(record.header.version.uuid),
                 lost: Entry { header: record.header.clone(), body: Some(record.body.clone()) },
                 winner,
+                base: crate::Base::Unknown,
             }
         };
         self.lost.iter().map(shown).collect()

@@ -168,7 +168,7 @@ impl Caller {
     }
 
     /// Accepts any valid token, and a caller without one that has been given some scopes.
-    pub(in crate::ops) fn check_token(&self) -> Result<(), Error> {
+    pub(crate) fn check_token(&self) -> Result<(), Error> {
         if self.may_do_anything || self.token.is_some() {
             Ok(())
         } else {

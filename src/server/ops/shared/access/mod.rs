@@ -42,7 +42,7 @@ pub use token::{Claims, TokenError, read as read_token, sign as sign_token};
 
 use crate::ops::shared::error::Error;
 use kvs_client::api::code::Code;
-use kvs_client::api::{ExpiringToken, Tokens};
+use kvs_client::api::{Anonymous, ExpiringToken, Tokens};
 use kvs_core::model::Timestamp;
 use kvs_core::proto::system::SystemSet;
 use kvs_runtime::clock::Clock;
@@ -167,6 +167,15 @@ impl AccessControl {
             jti: claims.jti,
         };
         Some(Tokens { keys, expiring: expiring.into_iter().map(describe).collect() })
+    }
+
+    /// Tells a caller that has the anonymous permissions what they are.
+    pub(in crate::ops) fn describe_anonymous(&self, caller: &Caller) -> Option<Anonymous> {
+        let token = caller.token.as_ref().filter(|token| token.is_anonymous())?;
+        let read = if caller.anyone_may_read { " read:" } else { "" };
+        let write = if caller.anyone_may_write { " write:" } else { "" };
+        let scope = format!("{}{read}{write}", token.claims.scope);
+        Some(Anonymous { scope, accepts_tokens: self.keys.is_some() })
     }
 
     /// Fails if the caller's token has become invalid since it was verified.

@@ -21,7 +21,6 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use tokio::sync::OwnedMutexGuard;
-use uuid::Uuid;
 
 pub(in crate::ops) use admit::AdmitSites;
 pub(in crate::ops) use swap_queues::SwapQueues;
@@ -37,7 +36,7 @@ use kvs_cluster::quorum::QuorumError;
 use kvs_cluster::site::{Hub, SiteChange, SiteError};
 use kvs_core::model::{Key, Prefix, Receipt, Tags};
 use kvs_store::feed::Scope;
-use kvs_store::{Acknowledged, Change, Store, Wait, Write, WriteError};
+use kvs_store::{Acknowledged, Change, Dismissal, Resolution, Store, Wait, Write, WriteError};
 
 #[derive(Default)]
 pub(crate) struct WriteOptions {
@@ -264,33 +263,33 @@ impl Commit<Result<Acknowledged, WriteError>> for Acknowledge {
     }
 }
 
-/// Removes reports of the lost write `uuid` of `key`, and counts them.
-pub(in crate::ops) struct Dismiss {
-    pub(in crate::ops) key: Key,
-    pub(in crate::ops) uuid: Uuid,
-    pub(in crate::ops) includes_own: bool,
-    /// The internal keys at which sites have reported it.
-    pub(in crate::ops) places: Vec<Key>,
-}
-
-impl Commit<Result<u64, WriteError>> for Dismiss {
+impl Commit<Result<u64, WriteError>> for Dismissal {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
         caller.check(&self.key, Right::WRITE)
     }
 
     fn apply(self, on: Context<'_>) -> impl Future<Output = Result<u64, WriteError>> + use<> {
         let store = on.store;
-        async move {
-            let mut count = self.places.len() as u64;
-            if count > 0 {
-                let deletes = self.places.into_iter().map(|place| (place, None));
-                store.hub().put_internal(deletes.collect()).await?;
-            }
-            if self.includes_own {
-                count += store.reports().dismiss(self.key, self.uuid).await?;
-            }
-            Ok(count)
-        }
+        async move { store.reports().dismiss(self).await }
+    }
+}
+
+/// Writes a key, and removes the reports of one of its lost writes.
+pub(in crate::ops) struct Resolve(pub(in crate::ops) Dismissal, pub(in crate::ops) Write);
+
+impl Commit<Result<Resolution, WriteError>> for Resolve {
+    fn check(&self, caller: &Caller) -> Result<(), Error> {
+        self.0.check(caller)?;
+        caller.check_write(&self.1)?;
+        check_not_head(&self.1.key, &self.1.change)
+    }
+
+    fn apply(
+        self,
+        on: Context<'_>,
+    ) -> impl Future<Output = Result<Resolution, WriteError>> + use<> {
+        let store = on.store;
+        async move { store.reports().resolve(self.0, self.1).await }
     }
 }
 

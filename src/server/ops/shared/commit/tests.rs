@@ -28,7 +28,7 @@ async fn passing(caller: &Caller) -> Vec<&'static str> {
     let prefix = Prefix::parse("app").unwrap();
     let guard = Arc::clone(&ops.atomic_delete).lock_owned().await;
     let atomic = DeleteAtomically { prefix: prefix.clone(), tags: Tags::Any, keys_max: 9, guard };
-    let (uuid, places) = (Uuid::nil(), Vec::new());
+    let (uuid, places) = (uuid::Uuid::nil(), Vec::new());
     let site = SetSite { hub: ops.node.hub.clone().unwrap(), name: "a".to_owned(), change: None };
     let local = |write| LocalWrite { write, queue: false };
     let tried = [
@@ -49,7 +49,7 @@ async fn passing(caller: &Caller) -> Vec<&'static str> {
         ("delete atomically", passes(ops, caller, atomic).await),
         (
             "dismiss",
-            passes(ops, caller, Dismiss { key: key("app/a"), uuid, includes_own: true, places })
+            passes(ops, caller, Dismissal { key: key("app/a"), uuid, includes_own: true, places })
                 .await,
         ),
         ("delete app*", passes(ops, caller, DeleteInSteps(Scope::Starting("app".into()))).await),
