@@ -40,7 +40,7 @@ type Report struct {
 	LostBy, WonBy string    // the nodes that accepted the writes, if their names are known
 	Unverified    bool      // whether the report may be forged; if so, do not store its values
 
-	lost, winner envelope
+	lost envelope
 }
 
 // ReportOptions are the options of Reports and Resolve.
@@ -74,7 +74,7 @@ func (f reportFields) report() Report {
 		Key: f.Key, Version: f.Lost.Version, Causal: f.Causal, At: f.At,
 		Base: f.Base.Side, Lost: f.Lost.side(), Winner: f.Winner.side(),
 		Site: f.Site, Member: f.Member, LostBy: f.LostBy, WonBy: f.WonBy, Unverified: f.Unverified,
-		lost: f.Lost, winner: f.Winner,
+		lost: f.Lost,
 	}
 }
 

@@ -81,7 +81,8 @@ func (c *Client) ResolveReport(ctx context.Context, report Report, decide Decide
 	}
 	isResolved, err := c.resolve(ctx, report, decide)
 	switch Code(err) {
-	case "merge_conflict", "not_mergeable", "bad_json", "value_too_large", "body_too_large":
+	case "merge_conflict", "not_mergeable", "bad_json", "value_too_large", "body_too_large",
+		"not_seen_yet":
 		// These concern one conflict, which must not keep a resolver from the others.
 		why := err.Error()
 		if fields := details(err).Fields; len(fields) > 0 {
@@ -98,8 +99,8 @@ func (c *Client) resolve(ctx context.Context, report Report, decide Decide) (boo
 		return false, notMergeable("the lost value is not stored")
 	}
 	for {
-		old, err := c.readCurrent(ctx, report)
-		if err != nil {
+		old, err := c.read(ctx, report.Key)
+		if ignoring("key_not_found", err) != nil {
 			return false, err
 		}
 		value, err := decide(report.Base.clone(), report.Lost.clone(), old.side())
@@ -114,23 +115,6 @@ func (c *Client) resolve(ctx context.Context, report Report, decide Decide) (boo
 		r.path, r.body = report.path("resolve"), swapBody(old.Version, change)
 		if _, err = c.write(ctx, report.Key, r); Code(err) != "precondition_failed" {
 			return err == nil, err
-		}
-	}
-}
-
-// readCurrent waits for the winner, which can reach a member after the report. A merge would
-// otherwise miss the winner's edits.
-func (c *Client) readCurrent(ctx context.Context, report Report) (envelope, error) {
-	for began, winner := time.Now(), report.winner; ; sleep(ctx, pause) {
-		old, err := c.read(ctx, report.Key)
-		if err != nil {
-			return envelope{}, ignoring("key_not_found", err)
-		}
-		if old.UUID == winner.UUID || old.Timestamp > winner.Timestamp {
-			return old, nil
-		}
-		if time.Since(began) >= c.nodes.retryFor {
-			return envelope{}, notMergeable("the winning write has not reached this node")
 		}
 	}
 }

@@ -1,11 +1,10 @@
 // Dismisses and resolves the reports of lost writes, and asks for merges.
 
-import { inspect, isDeepStrictEqual, types } from 'node:util';
+import { inspect, types } from 'node:util';
 
 import { KvsError, only } from './error.js';
 import { ABSENT, UNKNOWN, baseOf, pathOf, sideOf, sourceOf } from './reports.js';
-import { PAUSE_MS, send } from './retry.js';
-import { sleep } from './transport.js';
+import { send } from './retry.js';
 import { duration, encode, expectation, fieldsOf, json, versionOf } from './value.js';
 
 /** @import { Decide, Report } from './index.js' */
@@ -19,6 +18,7 @@ const UNRESOLVABLE = [
   'bad_json',
   'value_too_large',
   'body_too_large',
+  'not_seen_yet',
 ];
 /** Like a read, these requests can be repeated on any member. */
 const REPEATABLE = /** @type {const} */ ({ kind: 'read', isStrong: false });
@@ -95,7 +95,7 @@ export class Resolution {
    * @param {Decide} decide
    */
   async #attempt(decide) {
-    const [old, lostWrite] = [await this.#readCurrent(), this.#source.lost];
+    const [old, lostWrite] = [await this.#read(), this.#source.lost];
     const [lost, current] = [sideOf(lostWrite), sideOf(old)];
     if (lost === UNKNOWN || current === UNKNOWN) {
       throw new KvsError('not_mergeable', 'a value is not stored, or its numbers would be rounded');
@@ -107,25 +107,7 @@ export class Resolution {
     }
     if (value === ABSENT) return this.#swap(old, { delete: true });
     const body = encode(value, old && value !== lost ? old : lostWrite);
-    // A swap would only change its layout.
-    if (old && isDeepStrictEqual(body, encode(sideOf(old), old))) {
-      return dismiss(this.#nodes, this.#report, this.#signal);
-    }
     return this.#swap(old, fieldsOf(body, old ? 'keep' : ttlOf(lostWrite)));
-  }
-
-  /** A report can reach a member before the winner. A merge would then miss the winner's edits. */
-  async #readCurrent() {
-    const [{ winner }, deadline] = [this.#source, performance.now() + this.#nodes.retryForMs];
-    for (;;) {
-      const old = await this.#read();
-      if (!old || !winner || old.uuid === winner.uuid || old.timestamp > winner.timestamp)
-        return old;
-      if (performance.now() >= deadline) {
-        throw new KvsError('not_mergeable', 'the winning write has not reached this node');
-      }
-      await sleep(PAUSE_MS, { signal: this.#signal });
-    }
   }
 
   /**

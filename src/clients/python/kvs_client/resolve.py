@@ -2,20 +2,26 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
 from .calls import Calls
 from .error import LOG, Error, ignoring
 from .reports import ABSENT, UNKNOWN, Report, ReportReader, base_of, exact_or_nan, side_of
-from .retry import PAUSE, Kind, Request
+from .retry import Kind, Request
 from .value import Object, as_json, duration, encode, expectation, time_of, version_of
 
 Decide = Callable[[Any, Any, Any], Awaitable[Any]]
 
 # These concern one conflict, which must not keep a resolver from the others.
-UNRESOLVABLE = ("merge_conflict", "not_mergeable", "bad_json", "value_too_large", "body_too_large")
+UNRESOLVABLE = (
+    "merge_conflict",
+    "not_mergeable",
+    "bad_json",
+    "value_too_large",
+    "body_too_large",
+    "not_seen_yet",
+)
 
 
 async def resolve_all(client: Calls, prefix: str, decide: Decide, follow: bool) -> int:
@@ -43,7 +49,7 @@ async def resolve_one(client: Calls, report: Report, decide: Decide) -> bool:
 
 async def _attempt(client: Calls, report: Report, decide: Decide) -> bool | None:
     """Returns None if another write came first."""
-    old, lost_write = await _read_current(client, report), report._fields["lost"]
+    old, lost_write = await client._read(report.key, exact_or_nan), report._fields["lost"]
     lost, current = side_of(lost_write), side_of(old)
     if lost is UNKNOWN or current is UNKNOWN:
         raise Error("not_mergeable", "a value is not stored, or a float would round its numbers")
@@ -55,8 +61,6 @@ async def _attempt(client: Calls, report: Report, decide: Decide) -> bool | None
     change: Object = {"delete": True}
     if value is not ABSENT:
         body = encode(value, old if old and value is not lost else lost_write)
-        if old and body == encode(side_of(old), old):  # a swap would only change its layout
-            return await client.dismiss(report)
         change = body.fields("keep" if old else _ttl_of(lost_write))
     swap = as_json({"expected": expectation(version_of(old) if old else None), **change})
     request = Request("POST", report._path("resolve"), Kind.WRITE, False, swap)
@@ -65,21 +69,6 @@ async def _attempt(client: Calls, report: Report, decide: Decide) -> bool | None
         await client._send_write(report.key, request)
         return True
     return None
-
-
-async def _read_current(client: Calls, report: Report) -> Object | None:
-    """A report can reach a member before the winner. A merge would then miss the winner's edits."""
-    nodes, winner = client._nodes, report._fields["winner"]
-    deadline = time.monotonic() + nodes.retry_for
-    while True:
-        old = await client._read(report.key, exact_or_nan)
-        if not (old and winner) or old["uuid"] == winner["uuid"]:
-            return old
-        if old["timestamp"] > winner["timestamp"]:
-            return old
-        if time.monotonic() >= deadline:
-            raise Error("not_mergeable", "the winning write has not reached this node")
-        await nodes.driver.sleep(PAUSE)
 
 
 def _ttl_of(write: Object) -> str | None:
