@@ -34,7 +34,10 @@ type request struct {
 	OnGap                         bool     `json:"on_gap"`
 	GapWait                       *seconds `json:"gap_wait"`
 	Skip                          []string
-	Until                         int64
+	Until, At                     int64
+	AfterKey                      string `json:"after_key"`
+	Sides                         [3]string
+	Answer                        string
 	kvs.ListOptions
 }
 
@@ -160,6 +163,82 @@ func complete(ctx context.Context, db *kvs.Client, r request) (any, error) {
 	return []any{found.Complete, unix(found.Until), found.Sites, rows}, err
 }
 
+func sideText(side kvs.Side) string {
+	if side.Absent {
+		return "ABSENT"
+	} else if !side.Known() {
+		return "UNKNOWN"
+	}
+	return string(side.Value)
+}
+
+func sideOf(text string) kvs.Side {
+	if text == "ABSENT" || text == "UNKNOWN" {
+		return kvs.Side{Absent: text == "ABSENT"}
+	}
+	return kvs.Side{Value: []byte(text)}
+}
+
+func reports(ctx context.Context, db *kvs.Client, r request) (any, error) {
+	rows, enough := []any{}, errors.New("enough")
+	err := db.Reports(ctx, r.Key, kvs.ReportOptions{Follow: r.Follow}, func(it kvs.Report) error {
+		rows = append(rows, []any{
+			it.Key, sideText(it.Base), sideText(it.Lost), sideText(it.Winner), it.Causal,
+			orNull(it.Site), orNull(it.Member), orNull(it.LostBy), orNull(it.WonBy), it.Unverified,
+		})
+		if len(rows) == r.Limit {
+			return enough
+		}
+		return nil
+	})
+	if err == enough {
+		return rows, nil
+	}
+	return rows, err
+}
+
+func dismiss(ctx context.Context, db *kvs.Client, r request) (any, error) {
+	rows := []any{}
+	err := db.Reports(ctx, r.Key, kvs.ReportOptions{}, func(report kvs.Report) (err error) {
+		var row [2]bool
+		for at := 0; at < len(row) && err == nil; at++ {
+			row[at], err = db.Dismiss(ctx, report)
+		}
+		rows = append(rows, row)
+		return err
+	})
+	return rows, err
+}
+
+func resolve(ctx context.Context, db *kvs.Client, r request) (any, error) {
+	runs := []any{}
+	decide := func(base, lost, current kvs.Side) (any, error) {
+		runs = append(runs, []string{sideText(base), sideText(lost), sideText(current)})
+		switch r.Answer {
+		case "merge":
+			return db.Merge(ctx, base, current, lost)
+		case "lost":
+			return lost, nil
+		}
+		return nil, nil
+	}
+	count, err := db.Resolve(ctx, r.Key, kvs.ReportOptions{}, decide)
+	return []any{count, runs}, err
+}
+
+func get(ctx context.Context, db *kvs.Client, r request) (_ any, err error) {
+	var value string
+	if r.At == 0 {
+		err = db.Get(ctx, r.Key, &value)
+	} else {
+		err = db.GetAt(ctx, r.Key, time.UnixMilli(r.At), &value)
+	}
+	if kvs.Code(err) == "key_not_found" {
+		return nil, nil
+	}
+	return value, err
+}
+
 func run(ctx context.Context, s *session, r request) (_ any, err error) {
 	switch db := s.db; r.Call {
 	case "read":
@@ -169,6 +248,8 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 			return nil, err
 		}
 		return object{"value": value, "version": entry.Version}, err
+	case "get":
+		return get(ctx, db, r)
 	case "expiry":
 		entry, err := db.Read(ctx, r.Key, new([]byte))
 		return unix(entry.ExpiresAt), err
@@ -179,6 +260,8 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 		return orNull(version), err
 	case "delete":
 		return nil, db.Delete(ctx, r.Key)
+	case "delete_prefix":
+		return db.DeletePrefix(ctx, r.Key)
 	case "cas":
 		return swapped(db.CAS(ctx, r.Key, r.Expected, r.Value, 0))
 	case "delete_if":
@@ -196,6 +279,9 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 	case "patch":
 		return db.Patch(ctx, r.Key, r.Patch, r.TTL.span())
 	case "entries":
+		if r.ListOptions.AfterKey = r.AfterKey; r.At != 0 {
+			r.ListOptions.At = time.UnixMilli(r.At)
+		}
 		all, err := db.ListWith(ctx, r.Key, r.ListOptions)
 		rows := []any{}
 		for _, one := range all {
@@ -238,6 +324,15 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 		return consume(ctx, db, r)
 	case "complete":
 		return complete(ctx, db, r)
+	case "reports":
+		return reports(ctx, db, r)
+	case "dismiss":
+		return dismiss(ctx, db, r)
+	case "merge":
+		merged, err := db.Merge(ctx, sideOf(r.Sides[0]), sideOf(r.Sides[1]), sideOf(r.Sides[2]))
+		return sideText(merged), err
+	case "resolve":
+		return resolve(ctx, db, r)
 	case "copies":
 		return db.WaitForCopies(ctx, r.Key, int(r.By), r.TTL.span())
 	case "connected":
@@ -265,6 +360,11 @@ func answer(s *session, r request) {
 		outcome = object{"id": r.ID, "error": code}
 	} else if err != nil {
 		panic(err)
+	}
+	if failed := new(kvs.Error); errors.As(err, &failed) && failed.Fields != nil {
+		outcome["fields"] = failed.Fields
+	} else if failed.Keys != nil {
+		outcome["keys"], outcome["earliest"] = failed.Keys, unix(failed.Earliest)
 	}
 	line, _ := json.Marshal(outcome)
 	fmt.Println(string(line))

@@ -2,7 +2,7 @@
 
 import { createInterface } from 'node:readline';
 import { setTimeout as sleep } from 'node:timers/promises';
-import { Client, KvsError } from 'kvs-client';
+import { ABSENT, Client, KvsError, UNKNOWN } from 'kvs-client';
 
 async function holdLock(db, { key, ttl, wait, hold = 0 }, signal) {
   let held;
@@ -42,6 +42,37 @@ async function complete(db, { key, until, wait }) {
   return [found.complete, unix(found.until), found.sites, found.behind.map(row)];
 }
 
+function sideText(side) {
+  if (typeof side === 'symbol') return side === ABSENT ? 'ABSENT' : 'UNKNOWN';
+  return JSON.stringify(side, (_, it) => (typeof it === 'bigint' ? JSON.rawJSON(`${it}`) : it));
+}
+
+function sideOf(text) {
+  const exactly = (_, it, { source }) => (it > Number.MAX_SAFE_INTEGER ? BigInt(source) : it);
+  return { ABSENT, UNKNOWN }[text] ?? JSON.parse(text, exactly);
+}
+
+async function reports(db, { key, follow, limit }) {
+  const rows = [];
+  for await (const it of await db.reports(key, { follow })) {
+    const sides = [it.base, it.lost, it.winner].map(sideText);
+    const names = [it.site, it.member, it.lostBy, it.wonBy];
+    rows.push([it.key, ...sides, it.causal, ...names, it.unverified]);
+    if (rows.length === limit) break;
+  }
+  return rows;
+}
+
+async function resolve(db, { key, answer }) {
+  const runs = [];
+  const count = await db.resolve(key, (base, lost, current) => {
+    runs.push([base, lost, current].map(sideText));
+    if (answer === 'merge') return db.merge(base, current, lost);
+    return answer === 'lost' ? lost : UNKNOWN;
+  });
+  return [count, runs];
+}
+
 function run(session, request) {
   const { db } = session;
   const { call, key, value, ttl, deadline } = request;
@@ -49,7 +80,8 @@ function run(session, request) {
   const fields = Object.values(request.expected ?? {});
   const expected = fields.length === 2 ? request.expected : fields[0];
   const swapped = ({ swapped, version = null, value = null }) => ({ swapped, version, value });
-  let { nested, by, limit, local, quorum } = request;
+  let { nested, by, limit, local, quorum, after_key: afterKey } = request;
+  const at = request.at && new Date(request.at);
   const append = async (old = '') => {
     if (nested) await db.update(nested, (old = '') => `${old}nested`);
     nested = undefined;
@@ -57,17 +89,19 @@ function run(session, request) {
   };
   return {
     read: () => db.read(key, { signal }).then((it) => it && { ...it, expiresAt: undefined }),
+    get: () => db.get(key, { at }),
     expiry: () => db.read(key).then(({ expiresAt }) => expiresAt && expiresAt / 1000),
     list: () => db.list(key, { signal }).then(Object.fromEntries),
     put: () => db.put(key, value, { ttl, signal }),
     delete: () => db.delete(key, { signal }),
+    delete_prefix: () => db.deletePrefix(key),
     cas: () => db.cas(key, expected, value, { signal }).then(swapped),
     delete_if: () => db.deleteIf(key, expected, { signal }).then(swapped),
     update: () => db.update(key, append, { ttl, signal }),
     increment: () => db.increment(key, { by, ttl, signal }),
     patch: () => db.patch(key, request.patch, { ttl, signal }),
     async entries() {
-      const found = await db.list(key, { versions: true, limit, local, quorum });
+      const found = await db.list(key, { versions: true, limit, local, quorum, afterKey, at });
       return [...found].map(([key, it]) => [key, it.value, it.version]);
     },
     touch: () => db.touch(key, ttl ?? null, { signal }),
@@ -82,6 +116,13 @@ function run(session, request) {
     append: () => db.append(key, value, { signal }),
     consume: () => consume(db, request, signal),
     complete: () => complete(db, request),
+    reports: () => reports(db, request),
+    async dismiss() {
+      const twice = async (report) => [await db.dismiss(report), await db.dismiss(report)];
+      return Array.fromAsync(await db.reports(key), twice);
+    },
+    merge: () => db.merge(...request.sides.map(sideOf)).then(sideText),
+    resolve: () => resolve(db, request),
     copies: () => db.waitForCopies(key, { copies: by, wait: ttl }),
     connected: () => db.isConnected(),
     mirror_connected: () => session.mirror.isConnected(),
@@ -94,7 +135,11 @@ async function answer(session, request) {
   } catch (error) {
     const isCancelled = error.name === 'TimeoutError';
     if (!isCancelled && !(error instanceof KvsError)) throw error;
-    console.log(JSON.stringify({ id: request.id, error: isCancelled ? 'cancelled' : error.code }));
+    const some = (list) => (list?.length ? list : undefined);
+    const earliest = error.earliest && error.earliest / 1000;
+    const parts = { keys: some(error.keys), earliest, fields: some(error.fields) };
+    const code = isCancelled ? 'cancelled' : error.code;
+    console.log(JSON.stringify({ id: request.id, error: code, ...parts }));
   }
 }
 

@@ -7,7 +7,8 @@ A driver reads one JSON object per line:
 
 It runs the calls concurrently. Calls with the same `client` share a client, which the first of them
 creates from `url`, KVS_TOKEN and the optional `timeout` and `retry_for`. When a call ends, the driver
-prints one line, `{"id": 7, "result": RESULT}` or `{"id": 7, "error": CODE}`.
+prints one line, `{"id": 7, "result": RESULT}` or `{"id": 7, "error": CODE}`. An error also has
+its `keys`, `earliest` and `fields`, if there are any.
 
 A call with a `deadline` is cancelled after that many seconds, which gives the code `cancelled`.
 Python's blocking client can only cancel `lock`.
@@ -16,10 +17,12 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
 
     call       fields                result
     read       key                   {"value": TEXT, "version": VERSION}, or null
+    get        key, at               TEXT, or null
     expiry     key                   seconds since 1970, or null
     list       key (the prefix)      {KEY: TEXT, ...}
     put        key, value, ttl       VERSION
     delete     key                   null
+    delete_prefix  key               how many keys it has deleted
     cas        key, expected, value  {"swapped": BOOL, "version": VERSION, "value": TEXT}
     delete_if  key, expected         the same
     update     key, value, ttl       the new text: the old one, if any, followed by `value`
@@ -28,6 +31,7 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
     patch      key, patch, ttl       the new JSON value
     entries    key, limit, quorum    [[KEY, TEXT, VERSION], ...]
                local                 from the node's own copy
+               at, after_key
     copies     key, by, ttl          how many nodes have it, after waiting up to `ttl` for `by`
     touch      key, ttl              whether the key exists
     history    key                   [[TEXT, VERSION, is it a delete?], ...]
@@ -42,13 +46,21 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
                skip                  the texts that it does not acknowledge
                limit, fails          leaves the loop after so many entries, by an exception if `fails`
     complete   key, until, wait      [BOOL, until, sites, [[NAME, state, until, unsent, lost?], ...]]
+    reports    key, follow, limit    [[KEY, base, lost, winner, causal, site, member, lost by,
+                                     won by, unverified?], ...]
+    dismiss    key                   [[BOOL, BOOL], ...], from dismissing each report twice
+    merge      sides (three SIDEs)   SIDE
+    resolve    key, answer           [count, [[base, lost, current], ...]], with a list for each run of
+                                     its function, which returns "lost", "UNKNOWN", or the "merge"
+    resolver                         runs resolver.rs (only in Rust)
     connected, mirror_connected      BOOL
     read_beside_unpolled  key        whether the key exists (only in Rust)
 
 Values are text. A VERSION is {"uuid": U, "timestamp": T}. `expected` has one or both of those
 fields, or is null for absence. In the result of `cas`, `value` is null unless the swap lost, and
-whatever else the client does not return is null too. A GAP is [FIRST, COUNT], and `until` is in
-seconds since 1970.
+whatever else the client does not return is null too. A GAP is [FIRST, COUNT], and `until` and
+`earliest` are in seconds since 1970, but `at` is in milliseconds. A SIDE, such as a report's base,
+is "ABSENT", "UNKNOWN" or the text of a JSON value.
 """
 
 import asyncio
@@ -60,9 +72,10 @@ import threading
 import time
 from contextlib import suppress
 from datetime import datetime
+from itertools import islice
 
 import kvs_client
-from kvs_client import Error, Version
+from kvs_client import ABSENT, UNKNOWN, Error, Version
 
 IS_ASYNC = sys.argv[1:] == ["asyncio"]
 
@@ -146,6 +159,46 @@ async def complete(db, key, until=None, wait=None, **_):
     return [found.complete, unix(found.until), found.sites, [*map(row, found.behind)]]
 
 
+def side_text(side):
+    return side.name if side in (ABSENT, UNKNOWN) else json.dumps(side)
+
+
+def side_of(text):
+    return getattr(kvs_client, text) if text in ("ABSENT", "UNKNOWN") else json.loads(text)
+
+
+async def reports(db, key, follow=False, limit=None, **_):
+    if not IS_ASYNC:
+        return [*islice(db.reports(key, follow=follow), limit)]
+    found = []
+    async for report in db.reports(key, follow=follow):
+        found.append(report)
+        if len(found) == limit:
+            break
+    return found
+
+
+def report_row(it):
+    sides = map(side_text, [it.base, it.lost, it.winner])
+    return [it.key, *sides, it.causal, it.site, it.member, it.lost_by, it.won_by, it.unverified]
+
+
+async def dismiss(db, key):
+    return [[await got(db.dismiss(it)) for _ in range(2)] for it in await reports(db, key)]
+
+
+async def resolve(db, key, answer, **_):
+    runs = []
+
+    def decide(base, lost, current):
+        runs.append([*map(side_text, [base, lost, current])])
+        if answer == "merge":
+            return db.merge(base, current, lost)
+        return lost if answer == "lost" else UNKNOWN
+
+    return [await got(db.resolve(key, decide)), runs]
+
+
 async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None, **more):
     if expected:
         expected = Version(**expected) if len(expected) == 2 else [*expected.values()][0]
@@ -162,14 +215,17 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
 
         return later() if IS_ASYNC else old + value
 
-    options = {"versions": True, **{name: more.get(name) for name in ["limit", "local", "quorum"]}}
+    at = more.get("at") and datetime.fromtimestamp(more["at"] / 1000)
+    options = {name: more.get(name) for name in ["limit", "local", "quorum", "after_key"]}
     calls = {
         "read": lambda: db.read(key),
         "expiry": lambda: db.read(key),
         "list": lambda: db.list(key),
-        "entries": lambda: db.list(key, **options),
+        "entries": lambda: db.list(key, versions=True, at=at, **options),
+        "get": lambda: db.get(key, at=at),
         "put": lambda: db.put(key, value, ttl),
         "delete": lambda: db.delete(key),
+        "delete_prefix": lambda: db.delete_prefix(key),
         "cas": lambda: db.cas(key, expected, value),
         "delete_if": lambda: db.delete_if(key, expected),
         "update": lambda: db.update(key, append, "", ttl),
@@ -184,6 +240,10 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
         "append": lambda: db.append(key, value),
         "consume": lambda: consume(db, key, **more),
         "complete": lambda: complete(db, key, **more),
+        "reports": lambda: reports(db, key, **more),
+        "dismiss": lambda: dismiss(db, key),
+        "merge": lambda: db.merge(*map(side_of, more["sides"])),
+        "resolve": lambda: resolve(db, key, **more),
         "copies": lambda: db.wait_for_copies(key, more["by"], ttl),
         "connected": lambda: db.is_connected(),
         "mirror_connected": lambda: asyncio.to_thread(mirrors[db].is_connected),
@@ -198,6 +258,8 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
         "delete_if": swap,
         "history": lambda all: [[it.value, plain(it.version), it.deleted] for it in all],
         "txn": lambda it: it["succeeded"],
+        "reports": lambda all: [*map(report_row, all)],
+        "merge": side_text,
     }
     return results.get(call, lambda it: it)(await got(calls[call]()))
 
@@ -208,7 +270,9 @@ async def answer(db, request):
     try:
         outcome = {"result": await run(db, **request)}
     except Error as error:
-        outcome = {"error": error.code}
+        earliest = error.earliest and error.earliest.timestamp()
+        parts = {"keys": error.keys, "earliest": earliest, "fields": error.fields}
+        outcome = {"error": error.code, **{name: part for name, part in parts.items() if part}}
     except asyncio.CancelledError:
         outcome = {"error": "cancelled"}
     with printing:

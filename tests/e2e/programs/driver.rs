@@ -2,14 +2,16 @@
 
 #![expect(clippy::disallowed_methods, reason = "the test compares the times of several processes")]
 
+mod resolver;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 
 use kvs_client::{
-    Change, Client, ConsumeOptions, Error, Expected, ListOptions, Mirror, Operation, Options, Swap,
-    Timestamp, Txn, Uuid, Value, Version, Watch,
+    Change, Client, Code, ConsumeOptions, Error, Expected, ListOptions, Mirror, Operation, Options,
+    Report, ReportOptions, Side, Swap, Timestamp, Txn, Uuid, Value, Version, Watch,
 };
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -45,6 +47,10 @@ struct Request {
     skip: Vec<String>,
     fails: bool,
     until: Option<u64>,
+    at: Option<u64>,
+    after_key: Option<String>,
+    sides: [String; 3],
+    answer: String,
 }
 
 #[derive(Clone, Copy, Default, Deserialize)]
@@ -164,20 +170,76 @@ async fn complete(db: &Client, request: &Request) -> Result<Json, Error> {
     Ok(json!([found.complete, unix(&found.until), found.sites, behind.collect::<Json>()]))
 }
 
+fn side_text(side: &Side) -> Json {
+    match side {
+        Side::Value(value) => value.text().into(),
+        Side::Absent => "ABSENT".into(),
+        Side::Unknown => "UNKNOWN".into(),
+    }
+}
+
+fn side_of(text: &str) -> Side {
+    match text {
+        "ABSENT" => Side::Absent,
+        "UNKNOWN" => Side::Unknown,
+        _ => Side::Value(text.into()),
+    }
+}
+
+async fn reports(db: &Client, request: &Request) -> Result<Json, Error> {
+    let mut reports = db.reports(&request.key, ReportOptions { follow: request.follow })?;
+    let mut rows = Vec::new();
+    while request.limit != Some(rows.len())
+        && let Some(it) = reports.next().await?
+    {
+        let [base, lost, winner] = [&it.base, &it.lost, &it.winner].map(side_text);
+        rows.push(if request.call == "dismiss" {
+            json!([db.dismiss(&it).await?, db.dismiss(&it).await?])
+        } else {
+            let Report { key, causal, site, member, lost_by, won_by, unverified, .. } = it;
+            json!([key, base, lost, winner, causal, site, member, lost_by, won_by, unverified])
+        });
+    }
+    Ok(rows.into())
+}
+
+async fn resolve(db: &Client, request: &Request) -> Result<Json, Error> {
+    let mut runs = Vec::new();
+    let decide = |base, lost, current| {
+        runs.push([&base, &lost, &current].map(side_text));
+        async move {
+            match request.answer.as_str() {
+                "merge" => db.merge(base, current, lost).await,
+                "lost" => Ok(lost),
+                _ => Ok(Side::Unknown),
+            }
+        }
+    };
+    let count = db.resolve(&request.key, ReportOptions::default(), decide).await?;
+    Ok(json!([count, runs]))
+}
+
 async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
     let (db, key, value) = (&session.db, &request.key, request.value.clone().unwrap_or_default());
     let ttl = request.ttl.map(Duration::from_secs_f64);
     let expected = request.expected.unwrap_or_default();
+    let at = request.at.map(|it| SystemTime::UNIX_EPOCH + Duration::from_millis(it));
     Ok(match request.call.as_str() {
         "read" => {
             let entry = db.read(key).await?;
             entry.map(|it| json!({ "value": it.value.text(), "version": it.version })).into()
+        }
+        "get" => {
+            let value =
+                if let Some(at) = at { db.get_at(key, at).await } else { db.get(key).await };
+            value?.as_ref().and_then(Value::text).into()
         }
         "read_beside_unpolled" => read_beside_unpolled(db, key).await?,
         "expiry" => db.read(key).await?.and_then(|it| it.expires_at).map(seconds).into(),
         "list" => texts(&db.list(key).await?),
         "put" => json!(db.put(key, value, ttl).await?),
         "delete" => db.delete(key).await?.into(),
+        "delete_prefix" => db.delete_prefix(key).await?.into(),
         "delete_if" => swapped(db.delete_if(key, expected).await?),
         "cas" => swapped(db.cas(key, expected, value, ttl).await?),
         "update" => {
@@ -192,8 +254,9 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
             new.map(|it| it.parse::<Json>()).transpose()?.into()
         }
         "entries" => {
-            let options =
-                ListOptions { limit: request.limit, local: request.local, quorum: request.quorum };
+            let Request { limit, local, quorum, .. } = *request;
+            let after_key = request.after_key.as_deref();
+            let options = ListOptions { limit, local, quorum, after_key, at };
             let all = db.list_with(key, options).await?.into_iter();
             all.map(|(key, it)| json!([key, it.value.text(), it.version])).collect()
         }
@@ -210,6 +273,13 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
         "append" => json!(db.append(key, value).await?),
         "consume" => consume(db, request).await?,
         "complete" => complete(db, request).await?,
+        "reports" | "dismiss" => reports(db, request).await?,
+        "merge" => {
+            let [base, ours, theirs] = request.sides.each_ref().map(|it| side_of(it));
+            side_text(&db.merge(base, ours, theirs).await?)
+        }
+        "resolve" => resolve(db, request).await?,
+        "resolver" => resolver::resolve_products(db).await?.into(),
         "connected" => db.is_connected().await?.into(),
         "lock" => hold(db, request, ttl.unwrap_or_default()).await?,
         "mirror" | "mirror_connected" => {
@@ -250,14 +320,26 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
 
 async fn answer(session: Arc<Session>, request: Request) {
     let deadline = request.deadline.map_or(Duration::MAX, Duration::from_secs_f64);
+    let id = request.id;
     let code = match timeout(deadline, run(&session, &request)).await {
-        Ok(Ok(result)) => return println!("{}", json!({ "id": request.id, "result": result })),
+        Ok(Ok(result)) => return println!("{}", json!({ "id": id, "result": result })),
         Ok(Err(Error::LockTimeout(_))) => "lock_timeout",
         Ok(Err(Error::UpdateTimeout(_))) => "update_timeout",
+        Ok(Err(Error::NotMergeable(_))) => "not_mergeable",
+        Ok(Err(error)) if error.code() == Some(Code::MergeConflict) => {
+            let answer = json!({ "id": id, "error": "merge_conflict", "fields": error.fields() });
+            return println!("{answer}");
+        }
+        Ok(Err(error)) if error.code() == Some(Code::PastUnknown) => {
+            let (keys, earliest) = (error.keys(), error.earliest().map(seconds));
+            let answer =
+                json!({ "id": id, "error": "past_unknown", "keys": keys, "earliest": earliest });
+            return println!("{answer}");
+        }
         Ok(Err(error)) => error.code().map_or("unavailable", |code| code.info().name),
         Err(_) => "cancelled",
     };
-    println!("{}", json!({ "id": request.id, "error": code }));
+    println!("{}", json!({ "id": id, "error": code }));
 }
 
 #[tokio::main]

@@ -14,6 +14,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parents[2]
 TOOLS = Path.home() / ".cache/kvs/tools"
 GUIDE = (ROOT / "deploy/docs/CLIENTS.md").read_text()
+CONFLICTS = (ROOT / "deploy/docs/CONFLICTS.md").read_text()
 SUFFIXES = {"python": "py", "javascript": "mjs", "go": "go"}
 # Each command succeeds if the tools are there and new enough.
 PROBES = {
@@ -59,7 +60,8 @@ class Project:
         self.run("sh", "-c", install)
         if language == "javascript":
             self.run("npm", "ci")
-        for name, program in re.findall(rf"```\w+ (\w+\.{self.suffix})\n(.*?)```", GUIDE, re.S):
+        block = rf"```\w+ (\w+\.{self.suffix})\n(.*?)```"
+        for name, program in re.findall(block, GUIDE + CONFLICTS, re.S):
             (self.home / name).write_text(program)
         examples = ROOT / "deploy/examples/swap"
         for program in [HERE / "driver", HERE / "parts", HERE / "worker", examples / "swap"]:

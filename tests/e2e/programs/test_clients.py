@@ -67,7 +67,8 @@ def test_the_types_of_a_client_and_its_example_are_right(project):
         if not (TOOLS / "mypy/bin/mypy").exists():
             skip("the types of src/clients/python", "mypy is not installed")
         mypy = TOOLS / "mypy/bin/mypy", "--strict", "--python-executable", "venv/bin/python"
-        project.run(*mypy, "swap.py", "till.py", "worker.py", "transfer.py", "jobs.py")
+        programs = ["swap.py", "till.py", "worker.py", "transfer.py", "jobs.py", "resolver.py"]
+        project.run(*mypy, *programs)
         return project.run(*mypy, package / "kvs_client")
     assert f'"version": {version}' in (package / "package.json").read_text()
     tsc, types = (
