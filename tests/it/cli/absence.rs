@@ -78,7 +78,10 @@ async fn a_value_that_is_let_go_is_a_delete_for_watchers_and_can_be_restored() {
     assert_eq!((&told["delete"]["uuid"], &told["delete"]["deleted"]), (&json!(uuid), &json!(true)));
     let report = &told["superseded"];
     assert_eq!((&report["causal"], &report["winner"]), (&json!("let_go"), &Value::Null));
-    assert_eq!(back.client.get("/superseded").await.json()["items"], json!([report]));
+    // The list adds the names of the nodes.
+    let mut named = report.clone();
+    (named["member"], named["lost_by"]) = (json!("n2"), json!("n1"));
+    assert_eq!(back.client.get("/superseded").await.json()["items"], json!([named]));
     back.client.get("/kv/app/k").await.refused(404, "key_not_found");
 
     on(&back, &["superseded", "--resolve", "app/k", "--keep", "lost"]).expect(0);
