@@ -21,3 +21,10 @@ def page(browser):
 def node():
     with Cluster("n1") as cluster:
         yield cluster.start()[0]
+
+
+@pytest.fixture(scope="module")
+def hub():
+    """A member that the tests of a module share. Each test names its own sites and keys."""
+    with Cluster("n1", "n2") as cluster:
+        yield cluster.start()[0]

@@ -13,6 +13,7 @@ import random
 import sys
 import threading
 import time
+from datetime import datetime, timezone
 from pathlib import Path
 
 sys.dont_write_bytecode = True
@@ -70,6 +71,12 @@ def screens(browser, directory):
         click(page, "Guten Tag!")
         page.keyboard.type("Moin!")
 
+    def abandon(page):
+        click(page, "Moin!")
+        page.keyboard.type("Servus!")
+        click(page, "Cluster", "link")
+        click(page, "shops/berlin/greeting", "link")
+
     def create_again(page):
         page.get_by_label("Key", exact=True).fill("flags/dark-mode")
         page.get_by_role("textbox", name="Value").fill("off")
@@ -101,6 +108,15 @@ def screens(browser, directory):
         shoot("healthy", hub, "", "All 5 nodes are up")
         shoot("key", hub, "#/keys/shops/berlin/settings", "Undo this change")
         shoot("edit", hub, "#/keys/shops/berlin/prices.json?edit", "Expires after")
+        shoot("restore", hub, "#/keys/shops/berlin/settings", "like this", lambda it: click(it, "Undo this change"))
+        at = datetime.now(timezone.utc).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+        hub.request("DELETE", "/kv/shops/berlin/delivery")
+        hub.put("/kv/shops/berlin/greeting", "Moin!")
+        hub.put("/kv/shops/berlin/tills/2", "on")
+        past = f"#/keys/shops/?at={at}"
+        shoot("past", hub, past, "berlin/delivery")
+        shoot("past-restore", hub, past, "To bring back", lambda it: click(it, "Restore the folder"))
+        shoot("draft", hub, folder, "This is a draft", abandon)
         shoot("conflict", hub, "#/keys/shops/berlin/settings?edit", "Keep both changes", collide)
         oslo.cut()
         oslo.put("/kv/shops/lyon/settings", *settings(tax_percent=20))
@@ -138,6 +154,7 @@ def screens(browser, directory):
         shoot("site-lost", hub, "#/lost", "Unverified")
         uplink.is_cut = True
         shoot("site", hub, "#/sites/bus-3", "Away")
+        shoot("site-remove", hub, "#/sites/bus-3", "only on its disk", lambda it: click(it, "Remove"))
         shoot("site-join", hub, "#/sites?new", "shown only once", add_site)
         shoot("sites", hub, "#/sites", "of 1,000 sites")
     with Cluster("depot", tokens=True) as cluster:
@@ -145,6 +162,10 @@ def screens(browser, directory):
         shoot("sign-in", hub, "", "requires a token")
         hub.put("/cluster/mode", '{"mode": "read_only"}')
         shoot("command", hub, "", "mode normal", lambda it: sign_in(it, cluster.admin))
+    with Cluster("depot") as cluster:
+        (hub,) = cluster.nodes
+        hub.environment["KVS_ANONYMOUS_SCOPES"] = ""
+        shoot("closed", hub.start(), "", "port is closed")
     print(f"the screenshots are in {directory}")
 
 

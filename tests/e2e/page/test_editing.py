@@ -39,7 +39,7 @@ def test_the_editor_fills_the_window_and_numbers_its_lines(page, node):
     eventually("the last number is at the last line", lambda: abs(bottom(numbers) - bottom(area)) < 15)
 
 
-def test_a_key_named_json_is_stored_as_json(page, node):
+def test_a_new_key_named_json_is_stored_as_json(page, node):
     stored_type = lambda key: node.get(f"/kv/{key}").headers["content-type"]
     create(page, node, "a.json", "{")
     shows(page, "not valid JSON")
@@ -51,12 +51,6 @@ def test_a_key_named_json_is_stored_as_json(page, node):
     create(page, node, "a.json", "1")
     expect(value(page)).to_have_text("1")
     assert stored_type("a.json") == JSON
-
-    node.put("/kv/old.json", "1")
-    page.goto(f"{node.url}/ui/#/keys/old.json?edit")
-    save(page, "2")
-    expect(value(page)).to_have_text("2")
-    assert stored_type("old.json") == JSON
 
     click(page, "New key", "link")
     file = {"name": "FILE.JSON", "mimeType": "application/octet-stream", "buffer": b"3"}

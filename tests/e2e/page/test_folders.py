@@ -79,13 +79,18 @@ def test_deleting_a_folder_asks_again_if_it_has_changed(page, node):
     check_accessible(page)
     node.put("/kv/app/late", "x")
     click(page, "Delete 2 keys")
-    shows(page, "Nothing has been deleted yet")
+    shows(page, "The folder has not been deleted yet")
     click(page, "Cancel")
     click(page, "Delete folder")
     click(page, "Delete 3 keys")
+    undo = page.get_by_role("link", name="Undo").get_attribute("href")
     expect(page.get_by_role("rowheader")).to_have_text(["app", "apple/"])
     expect(page.get_by_text("Delete folder")).to_be_hidden()
     assert keys(node) == ["app", "apple/c"]
+    page.goto(f"{node.url}/ui/{undo}")
+    click(page, "Restore all deleted keys")
+    page.get_by_role("dialog").get_by_role("button", name="Restore").click()
+    node.reads("app/sub/b", "x")
 
 
 def test_a_big_folder_is_shown_in_pages_and_deleted_in_steps(page):

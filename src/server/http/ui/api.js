@@ -1,11 +1,9 @@
-// Talks to the node through its public HTTP API, and keeps trying while the node is away.
+// Talks to the node through its public HTTP API.
 
 import { sentence } from './format.js';
 import { currentToken, fetchAs, signIn } from './session.js';
 
 const RETRY_MS = 1000;
-/** The pause after the node has asked for fewer requests. */
-const BACK_OFF_MS = 5000;
 const SILENCE_MS = 15_000;
 /** Of a browser's six connections, this leaves one for the watch and one for the status. */
 const REQUESTS_AT_ONCE = 4;
@@ -14,11 +12,12 @@ const NOT_A_KEY = ['key_not_found', 'bad_key', 'key_too_long'];
 
 /** An error from the node, or `unreachable` if there was no response. */
 export class Problem extends Error {
-  /** @param {{code: string, detail: string, status?: number, fields?: string[]}} problem */
-  constructor({ code, detail, status, fields }) {
+  /** @param {{code: string, detail: string, status?: number, fields?: string[], earliest?: string}} problem */
+  constructor({ code, detail, status, fields, earliest }) {
     super(sentence(detail));
     this.code = code;
     this.fields = fields;
+    this.earliest = earliest;
     this.isTemporary = [429, 502, 503, 504, undefined].includes(status);
     /** Whether a write may have been made nevertheless. A proxy's 503 can follow a first attempt. */
     this.leavesDoubt =
@@ -170,56 +169,6 @@ export async function pause(ms) {
       document.addEventListener('visibilitychange', resolve, { once: true }),
     );
   }
-}
-
-/** @param {Problem | undefined} error @param {number} ms */
-const pauseAfter = (error, ms) =>
-  pause(['rate_limited', 'overloaded'].includes(error?.code ?? '') ? BACK_OFF_MS : ms);
-
-/**
- * Runs `work` again and again until `signal` aborts. Failures are left to the banner.
- * @param {number} ms
- * @param {AbortSignal | null} signal
- * @param {() => Promise<unknown>} work
- */
-export async function poll(ms, signal, work) {
-  while (!signal?.aborted) {
-    await work().then(
-      () => pause(ms),
-      (error) => pauseAfter(error, ms),
-    );
-  }
-}
-
-/**
- * Returns a function that runs `load`. Calls during a run or the pause after it become one more
- * run, so a storm of changes costs one request a second. A temporary failure is retried.
- * @param {AbortSignal} signal
- * @param {() => Promise<void>} load
- * @param {(problem: Problem) => void} onError
- */
-export function reloader(signal, load, onError) {
-  let isWanted = false;
-  let isRunning = false;
-  return async () => {
-    isWanted = true;
-    if (isRunning) return;
-    isRunning = true;
-    while (isWanted && !signal.aborted) {
-      isWanted = false;
-      try {
-        await load();
-        await pause(RETRY_MS);
-      } catch (error) {
-        if (signal.aborted) return;
-        const problem = asProblem(error);
-        isWanted ||= problem.isTemporary;
-        onError(problem);
-        await pauseAfter(problem, RETRY_MS);
-      }
-    }
-    isRunning = false;
-  };
 }
 
 /**

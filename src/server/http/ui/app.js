@@ -1,23 +1,28 @@
 // The page's entry point: its header, and the view for each URL.
 //
 //   #/cluster               members, sites, problems and charts
-//   #/keys/app/             a folder; `?filter=` searches, `?new` creates a key
+//   #/keys/app/             a folder; `?filter=` searches, `?new` creates a key, `?at=` looks back
 //   #/keys/app/name         a key; `?as=hex` chooses how it is shown, `?edit` edits it
-//   #/sites                 all sites; `?new` adds one
+//   #/sites                 all sites; `?filter=` and `?show=` narrow them, `?new` adds one
 //   #/sites/shop-7          a site and its settings
 //   #/rollout/config        which sites run the last apply of a prefix
 //   #/lost                  writes that lost a merge
+//
+// Two rules keep it truthful: every change goes through write.js, and all data comes through live.js.
 
 import { pause } from './api.js';
 import { clusterView } from './cluster.js';
 import { badge, empty, focus, h, notice, part, show } from './dom.js';
+import { listDrafts } from './drafts.js';
 import { name, refreshTimes, sentence } from './format.js';
 import { keysView } from './keys.js';
+import { freshness } from './live.js';
 import { lostView } from './lost.js';
+import { arrive } from './place.js';
 import { rolloutView } from './rollout.js';
 import { account, may, openSession, roots } from './session.js';
 import { sitesView } from './sites.js';
-import { announce, followStatus, status } from './status.js';
+import { announce, followStatus, isCutOff, status } from './status.js';
 
 const mayReadKeys = () => roots().length > 0;
 const VIEWS = [
@@ -57,6 +62,8 @@ function route() {
     current = { id: view?.id, leave, follow: (view?.open ?? notFound)(place, leave.signal) };
   }
   current.follow?.(url);
+  arrive();
+  listDrafts();
   showHeader();
 }
 
@@ -89,25 +96,36 @@ function showHeader() {
   );
 }
 
-function showBanner() {
-  let banner = null;
-  if (!status.isConnected) {
-    banner = notice(
+/** @returns {[Tone, string, string] | null} Why the screen may be out of date, the gravest reason first. */
+function caveat() {
+  const { whyStale } = freshness;
+  if (!status.isConnected)
+    return [
       'bad',
-      h('strong', {}, 'Connection lost. '),
+      'Connection lost.',
       'What you see may be out of date. The page reconnects by itself.',
-    );
-  } else if (status.unready) {
-    banner = notice(
-      'warn',
-      h('strong', {}, 'This node is not ready. '),
-      sentence(status.unready.detail),
-    );
+    ];
+  if (status.unready) {
+    const effect = whyStale || isCutOff() ? ' What you see may be out of date.' : '';
+    return ['warn', 'This node is not ready.', sentence(status.unready.detail) + effect];
   }
-  show(part('#banner'), banner);
+  if (whyStale) return ['warn', 'What you see may be out of date.', whyStale];
+  if (!isCutOff()) return null;
+  const effect = 'It shows its own copy, which may be out of date.';
+  // A site is made to work offline, so that is no warning.
+  return status.cluster?.site
+    ? ['plain', 'This site is offline.', effect]
+    : ['warn', 'This node is cut off.', effect];
+}
+
+function showBanner() {
+  const [tone, title, text] = caveat() ?? [];
+  show(part('#banner'), tone && notice(tone, h('strong', {}, title), ' ', text));
+  part('#view').classList.toggle('stale', !status.isConnected);
 }
 
 status.addEventListener('change', showBanner);
+freshness.addEventListener('change', showBanner);
 for (;;) {
   try {
     await openSession();
@@ -120,6 +138,7 @@ for (;;) {
 show(part('#identity'), h('span', { id: 'node' }), account());
 await followStatus();
 status.addEventListener('change', showHeader);
+status.addEventListener('limits', route);
 addEventListener('hashchange', route);
 setInterval(refreshTimes, 1000);
 route();

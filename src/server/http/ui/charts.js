@@ -1,9 +1,10 @@
 // Charts of the last minutes, drawn from `/metrics`. A node keeps no history of its metrics, so the
 // charts begin when the page is opened.
 
-import { poll, request } from './api.js';
+import { request } from './api.js';
 import { h, show, svg } from './dom.js';
 import { number, size, span } from './format.js';
+import { live } from './live.js';
 
 const POLL_MS = 2000;
 const WINDOW_MS = 5 * 60_000;
@@ -42,7 +43,7 @@ let samples = [];
 /** @param {AbortSignal} signal */
 export function charts(signal) {
   const place = h('div', { class: 'charts' }, CHARTS.map(draw));
-  poll(POLL_MS, signal, async () => {
+  const load = async () => {
     const sample = parse(await (await request('/metrics', { signal })).text());
     // After a restart the counters begin again.
     samples = samples.filter(
@@ -50,7 +51,8 @@ export function charts(signal) {
     );
     samples.push(sample);
     show(place, CHARTS.map(draw));
-  });
+  };
+  live(signal, load, { everyMs: POLL_MS });
   return place;
 }
 

@@ -1,10 +1,11 @@
 // The Cluster view. A site knows no members, so it shows its hub and its scope instead.
 
-import { getJson, poll, unless } from './api.js';
+import { getJson, unless } from './api.js';
 import { charts } from './charts.js';
 import { diagnose } from './diagnose.js';
 import { badge, card, facts, h, loading, show, table } from './dom.js';
 import { count, name, number, size, span, time } from './format.js';
+import { live } from './live.js';
 import { map, standing } from './map.js';
 import { fleetSummary } from './rollout.js';
 import { may } from './session.js';
@@ -41,7 +42,6 @@ export function clusterView(place, signal) {
   const render = () => {
     const { cluster } = status;
     if (!cluster) return;
-    place.classList.toggle('stale', !status.isConnected);
     show(verdict, status.isConnected && diagnose(cluster, fleet, quorum).map(finding));
     show(
       overview,
@@ -53,11 +53,11 @@ export function clusterView(place, signal) {
     show(members, !cluster.site && card('Members', memberTable(cluster, quorum)));
   };
   status.addEventListener('change', render, { signal });
-  poll(QUORUM_POLL_MS, signal, async () => {
-    if (status.cluster?.site) return;
+  const askVoters = async () => {
     quorum = await unless(['feature_disabled'], getJson('/quorum', signal));
     render();
-  });
+  };
+  if (!status.cluster?.site) live(signal, askVoters, { everyMs: QUORUM_POLL_MS });
   render();
 }
 

@@ -4,8 +4,7 @@ import { command, kvsCommand, quote } from './command.js';
 import { h } from './dom.js';
 import { count, now, number, sentence, span, time, visible } from './format.js';
 import { rolloutHref } from './rollout.js';
-import { currentToken } from './session.js';
-import { memberUrl, servesHttps, status } from './status.js';
+import { connection, isCutOff, memberUrl, servesHttps, silentMembers, status } from './status.js';
 
 const RENEW_BEFORE_MS = 30 * 86_400_000;
 const ROTATE_BEFORE_MS = 365 * 86_400_000;
@@ -60,8 +59,7 @@ function allIsWell(cluster, peers) {
 }
 
 /** @param {string} words */
-const kvs = (words) =>
-  kvsCommand(words, { needsToken: Boolean(currentToken()), needsCa: servesHttps() });
+const kvs = (words) => kvsCommand(words, connection());
 
 /** @param {{name: string}[]} members */
 function names(members) {
@@ -172,7 +170,7 @@ function* ofNode({ node, site }, unready) {
 
 /** @param {Api.OwnNode} node @param {Api.Member[]} peers @returns {Generator<Finding>} */
 function* ofPeers(node, peers) {
-  const silent = peers.filter(({ state }) => state === 'down' || state === 'suspect');
+  const silent = silentMembers();
   const stopped = peers.filter(({ state }) => state === 'stopped');
   const running = peers.filter(({ state }) => state === 'alive');
   /** @param {Api.Member[]} members */
@@ -271,7 +269,15 @@ function* ofFleet({ sites, rollouts }) {
   const deserted = [...rollouts].filter(
     ([, it]) => has(it.sites, 'last_ran', 'away', 'pending') && !has(it.sites, 'running'),
   );
-  if (has(sites, 'away') && !has(sites, 'connected')) {
+  const seemsDeserted = has(sites, 'away', 'unknown') && !has(sites, 'connected');
+  if ((seemsDeserted || deserted.length > 0) && (isCutOff() || silentMembers().length > 0)) {
+    yield {
+      tone: 'warn',
+      title: 'This member cannot tell how the sites are',
+      text: 'They may be connected to a member that this one does not reach. Look at that member’s page.',
+      link,
+    };
+  } else if (seemsDeserted) {
     yield {
       tone: 'warn',
       title: 'No site is connected',

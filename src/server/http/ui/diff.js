@@ -3,17 +3,21 @@
 import { h } from './dom.js';
 import { count, name, size, time } from './format.js';
 import { nodeName } from './status.js';
-import { HEX_BYTES_MAX, hexLines, isWhollyLoaded, linesOf, readable } from './value.js';
+import { HEX_BYTES_MAX, hexLines, isWhollyLoaded, linesOf, readable, textOf } from './value.js';
 
 /** The search for common lines is quadratic. Beyond this, the lines in between count as changed. */
 const CELLS_MAX = 4_000_000;
 const ROWS_MAX = 300;
 const LINE_CHARS_MAX = 400;
+const CHANGED_CHARS_MAX = 2000;
+const CONTEXT_CHARS = 60;
 const CONTEXT_LINES = 3;
+/** How far to look for the line that a changed one was made from. */
+const NEAR_LINES = 10;
 
 const TAGS = /** @type {const} */ ({ same: 'span', old: 'del', new: 'ins' });
 
-/** @typedef {{kind: 'same' | 'old' | 'new', text: string}} Line */
+/** @typedef {{kind: 'same' | 'old' | 'new', text: string, opposite?: {texts: string[], index: number}}} Line */
 /** @typedef {Line | {kind: 'gap', lines: number}} Row */
 /**
  * @typedef {object} Side
@@ -78,22 +82,62 @@ function compare(before, after) {
 }
 
 /**
- * Starts each long changed line shortly before it first differs from its counterpart.
+ * Counts the characters that two texts share at their start, and then at their end.
+ * @param {string} one
+ * @param {string} other
+ */
+function sharedEnds(one, other) {
+  const most = Math.min(one.length, other.length);
+  let [start, end] = [0, 0];
+  while (start < most && one[start] === other[start]) start++;
+  while (start + end < most && one.at(-1 - end) === other.at(-1 - end)) end++;
+  return { start, end };
+}
+
+/**
+ * Gives each changed line the lines that stand about opposite it, in the same run of changes.
  * @param {Line[]} rows
  */
-function aligned(rows) {
-  const fresh = rows.filter(({ kind }) => kind === 'new');
-  rows
-    .filter(({ kind }) => kind === 'old')
-    .slice(0, fresh.length)
-    .forEach((old, index) => {
-      let same = 0;
-      while (same < old.text.length && old.text[same] === fresh[index].text[same]) same++;
-      if (same < LINE_CHARS_MAX / 2) return;
-      for (const row of [old, fresh[index]])
-        row.text = `…${row.text.slice(same - LINE_CHARS_MAX / 10)}`;
-    });
+function paired(rows) {
+  /** @type {Record<'old' | 'new', string[]>} */
+  let run = { old: [], new: [] };
+  for (const row of rows) {
+    if (row.kind === 'same') run = { old: [], new: [] };
+    else
+      row.opposite = {
+        texts: run[row.kind === 'old' ? 'new' : 'old'],
+        index: run[row.kind].push(row.text) - 1,
+      };
+  }
   return rows;
+}
+
+/** @param {string} text @param {number} head @param {number} tail */
+function shortened(text, head, tail) {
+  const hidden = text.length - head - tail;
+  if (hidden <= CONTEXT_CHARS) return readable(text);
+  const gap = h('span', { class: 'gap' }, `⟨${count(hidden, 'character')}⟩`);
+  return [readable(text.slice(0, head)), gap, readable(text.slice(text.length - tail))];
+}
+
+/**
+ * Shows a line. Of a long one that has changed, it marks and keeps the part that differs.
+ * @param {Line} line
+ */
+function lineContent({ text: whole, opposite }) {
+  const text = whole.replace(/\r$/, '');
+  if (!opposite || text.length <= LINE_CHARS_MAX) return shortened(text || ' ', LINE_CHARS_MAX, 0);
+  const { texts, index } = opposite;
+  const { start, end } = texts
+    .slice(Math.max(index - NEAR_LINES, 0), index + NEAR_LINES + 1)
+    .map((other) => sharedEnds(text, other.replace(/\r$/, '')))
+    .reduce((a, b) => (b.start + b.end > a.start + a.end ? b : a), { start: 0, end: 0 });
+  const changed = text.slice(start, text.length - end);
+  return [
+    shortened(text.slice(0, start), 0, CONTEXT_CHARS),
+    h('mark', {}, shortened(changed, CHANGED_CHARS_MAX / 2, CHANGED_CHARS_MAX / 2)),
+    shortened(text.slice(text.length - end), CONTEXT_CHARS, 0),
+  ];
 }
 
 /**
@@ -108,7 +152,7 @@ function folded(rows) {
       .some((row) => row.kind !== 'same');
   /** @type {Row[]} */
   const kept = [];
-  aligned(rows).forEach((row, index) => {
+  paired(rows).forEach((row, index) => {
     const last = kept.at(-1);
     if (rows.length <= 12 || isNearChange(index)) kept.push(row);
     else if (last?.kind === 'gap') last.lines++;
@@ -122,11 +166,7 @@ function listing(rows, label) {
   /** @param {Row} row */
   const line = (row) => {
     if (row.kind === 'gap') return h('span', { class: 'gap' }, count(row.lines, 'unchanged line'));
-    const { kind, text } = row;
-    const shown =
-      readable(text.slice(0, LINE_CHARS_MAX).replace(/\r$/, '')) +
-      (text.length > LINE_CHARS_MAX ? '…' : '');
-    return h(TAGS[kind], {}, shown || ' ');
+    return h(TAGS[row.kind], {}, lineContent(row));
   };
   return h(
     'pre',
@@ -146,7 +186,13 @@ function caveat(...values) {
   const isPartial = (value) =>
     value?.bytes &&
     (!isWhollyLoaded(value) || (linesOf(value) === null && value.size > HEX_BYTES_MAX));
-  return values.some(isPartial) && h('p', { class: 'muted' }, 'Only the beginning is compared.');
+  const texts = values.map((value) => (value && textOf(value)) ?? '');
+  const ends = texts.filter((text) => text.includes('\n')).map((text) => text.includes('\r\n'));
+  return [
+    values.some(isPartial) && h('p', { class: 'muted' }, 'Only the beginning is compared.'),
+    new Set(ends).size > 1 &&
+      h('p', { class: 'muted' }, 'One has CRLF line ends, and the other LF.'),
+  ];
 }
 
 /**
@@ -164,6 +210,10 @@ export function difference(before, after) {
   const isSame = rows.every((row) => row.kind === 'same');
   return [
     isSame ? remark('No lines changed.') : listing(folded(rows), 'Changes'),
+    before &&
+      after &&
+      before.type !== after.type &&
+      h('p', {}, 'The type changes from ', name(before.type), ' to ', name(after.type), '.'),
     caveat(before, after),
   ];
 }

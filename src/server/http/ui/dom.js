@@ -178,12 +178,13 @@ export async function whileBusy(element, action) {
  * Reports an outcome. An error stays until it is dismissed.
  * @param {string} text
  * @param {Tone} tone
+ * @param {Content} [link]
  */
-export function toast(text, tone = 'good') {
+export function toast(text, tone = 'good', link) {
   const close = () => message.remove();
-  const message = notice(tone, h('p', {}, text), tone === 'bad' && button('Dismiss', close));
+  const message = notice(tone, h('p', {}, text), link, tone === 'bad' && button('Dismiss', close));
   part('#toast').replaceChildren(message);
-  if (tone !== 'bad') setTimeout(close, tone === 'good' ? 4000 : 15_000);
+  if (tone !== 'bad') setTimeout(close, tone === 'good' && !link ? 4000 : 15_000);
 }
 
 /**
@@ -204,6 +205,8 @@ export function ask({ title, body, yes, better, no = 'Cancel', danger = false })
     better && h('button', { value: 'better', class: 'primary' }, better),
   );
   const dialog = h('dialog', { 'aria-label': title }, h('h2', {}, title), body, choices);
+  // A dialog would cover the form, and show data to somebody who is no longer signed in.
+  if (part('#sign-in').hasChildNodes()) return Promise.resolve('');
   document.body.append(dialog);
   dialog.showModal();
   return new Promise((resolve) => {

@@ -1,9 +1,10 @@
 // The form that creates or replaces a value, from typed text or from a file.
 
 import { badge, button, field, h, notice, show, whileBusy } from './dom.js';
+import { draftAt, drafting, dropDraft } from './drafts.js';
 import { name, size, time } from './format.js';
 import { keyHref, trail } from './links.js';
-import { may, refusal } from './session.js';
+import { readOnlyNotice, refusal } from './session.js';
 import { swapKey } from './swap.js';
 import {
   BINARY,
@@ -17,7 +18,7 @@ import {
   textOf,
   typeFor,
 } from './value.js';
-import { reportWrite } from './write.js';
+import { reportWrite, wasInDoubt } from './write.js';
 
 /** Far above the default of `limits.value_bytes_max`, but small enough to hold in a tab. */
 const FILE_BYTES_MAX = 256 << 20;
@@ -26,27 +27,48 @@ const LINE_CHARS_MAX = 10_000;
 /** More than any window has room for. A value can have too many lines to number them all. */
 const LINE_NUMBERS = 300;
 
-/** @typedef {{element: Element, onLatest(latest: Stored | null): void, onShown(): void}} Draft */
-
-/**
- * Unsaved forms by key or folder. They survive a visit to another view, with their version.
- * @type {Map<string, Draft>}
- */
-const drafts = new Map();
-addEventListener('beforeunload', (event) => drafts.size > 0 && event.preventDefault());
-
 /**
  * Shows the form for the `value` of a `key`, or for a new key in a `folder`. Returns a function to
  * call with the key's latest value.
  * @param {Element} place
  * @param {{key?: string, value?: Stored | null, folder?: string}} target
  */
-export function editor(place, { key, value = null, folder = '' }) {
-  const id = key ?? folder;
-  const form = drafts.get(id) ?? newForm(id, key, value);
-  show(place, form.element);
-  form.onShown();
-  return form.onLatest;
+export function editor(place, { key, value: latest = null, folder = '' }) {
+  const href = key ? keyHref(key, { edit: '' }) : keyHref(folder, { new: '' });
+  const news = h('div', { role: 'status' });
+  /** @type {Versioned | null} */
+  let seen;
+
+  function open() {
+    seen = (draftAt(href) ?? { seen: latest }).seen;
+    const { form, onShown } = newForm(href, key ?? folder, key, seen, news);
+    place.replaceChildren(form);
+    const mark = drafting(href, form, { label: key ?? 'a new key', seen, onDiscard: open });
+    if (mark) news.before(mark);
+    onShown();
+    onLatest(latest);
+  }
+
+  /** @param {Stored | null} value */
+  function onLatest(value) {
+    latest = value;
+    const text = wasInDoubt(value?.uuid)
+      ? 'Your save has arrived after all.'
+      : 'This key has changed since you began. When you save, you will see both values and can choose.';
+    show(news, value?.uuid !== seen?.uuid && notice('warn', text));
+  }
+
+  open();
+  return onLatest;
+}
+
+/**
+ * Names the line ends in a text: `LF`, `CRLF`, `mixed`, or '' if it has none.
+ * @param {string} text
+ */
+function lineEnds(text) {
+  const found = [...new Set(text.match(/\r\n?|\n/g))].join('|');
+  return { '': '', '\n': 'LF', '\r\n': 'CRLF' }[found] ?? 'mixed';
 }
 
 /**
@@ -55,10 +77,9 @@ export function editor(place, { key, value = null, folder = '' }) {
  */
 function editableText(value) {
   const text = isWhollyLoaded(value) ? textOf(value) : null;
-  const hasMixedBreaks = text?.includes('\r') && /\r(?!\n)|(?<!\r)\n/.test(text);
   /** @param {string} line */
   const isSlow = (line) => line.replace(/[ -~]/g, '').length > LINE_CHARS_MAX;
-  return hasMixedBreaks || text?.split('\n').some(isSlow) ? null : text;
+  return lineEnds(text ?? '') === 'mixed' || text?.split('\n').some(isSlow) ? null : text;
 }
 
 /**
@@ -87,8 +108,14 @@ function numbered(area) {
   return { element, update };
 }
 
-/** @param {string} id @param {string | undefined} key @param {Stored | null} value */
-function newForm(id, key, value) {
+/**
+ * @param {string} href
+ * @param {string} id The key, or else the folder.
+ * @param {string | undefined} key
+ * @param {Versioned | null} value
+ * @param {Element} news
+ */
+function newForm(href, id, key, value, news) {
   const original = value ? editableText(value) : '';
   /** @param {Attributes} attributes */
   const input = (attributes) =>
@@ -99,20 +126,29 @@ function newForm(id, key, value) {
       ...attributes,
     });
   // An input would drop a line break, and name another folder.
-  const keyInput = input({ value: /[\r\n]/.test(id) ? '' : id, required: true });
+  const keyInput = input({ name: 'key', value: /[\r\n]/.test(id) ? '' : id, required: true });
   const text = h(
     'textarea',
-    { 'aria-label': 'Value', spellcheck: 'false', autocapitalize: 'off', wrap: 'off' },
+    {
+      name: 'text',
+      'aria-label': 'Value',
+      spellcheck: 'false',
+      autocapitalize: 'off',
+      wrap: 'off',
+    },
     original,
   );
-  const file = h('input', { type: 'file', required: original === null });
-  const type = input({ required: true, list: 'types', pattern: '[ -~]+' });
+  const file = h('input', { name: 'file', type: 'file', required: original === null });
+  const type = input({ name: 'type', required: true, list: 'types', pattern: '[ -~]+' });
+  // A text area turns every line end into LF, so this remembers how to turn them back.
+  const ends = input({ name: 'ends', hidden: true, value: lineEnds(original ?? '') || 'LF' });
   const ttl = input({
+    name: 'ttl',
     value: value?.expiresAt ? 'keep' : '',
     placeholder: 'Never (or 5m, 7d)',
   });
   const lines = numbered(text);
-  const news = h('div', { role: 'status' });
+  const pasted = h('div', { role: 'status' });
   const problem = h('div', { role: 'alert' });
   const submit = h('button', { class: 'primary' }, value ? 'Save' : 'Create');
 
@@ -123,31 +159,45 @@ function newForm(id, key, value) {
     button('Indent JSON', () => {
       checkJson(text.value);
       text.value = indented(text.value).join('');
-      lines.update();
+      text.dispatchEvent(new Event('input', { bubbles: true }));
     });
 
   // An input shows its default only until the user types in it.
   const suggestType = () => {
     const chosen = file.files?.[0];
-    type.defaultValue = typeFor(
-      key ?? keyInput.value,
-      chosen ? chosen.type || BINARY : (value?.type ?? TEXT),
-    );
+    lines.element.hidden = Boolean(chosen);
+    type.defaultValue = value
+      ? chosen?.type || value.type
+      : typeFor(key ?? keyInput.value, chosen ? chosen.type || BINARY : TEXT);
   };
   suggestType();
   keyInput.addEventListener('input', suggestType);
-  file.addEventListener('change', () => {
+  file.addEventListener('input', () => {
     const chosen = file.files?.[0];
-    lines.element.hidden = Boolean(chosen);
     if (chosen && !key && /(^|\/)$/.test(keyInput.value)) keyInput.value += chosen.name;
     suggestType();
   });
 
+  /** @param {DataTransfer | null} data @param {string} staying */
+  function onInsert(data, staying) {
+    const found = lineEnds(data?.getData('text/plain') ?? '');
+    if (!found) return;
+    if (found !== 'mixed' && !staying.includes('\n')) ends.value = found;
+    const change = `The pasted text has ${found} line ends. They will be saved as ${ends.value}, like all lines of this value. To keep every byte, upload a file.`;
+    if (found !== ends.value) show(pasted, notice('warn', change));
+    else if (!staying) show(pasted);
+  }
+  text.addEventListener('paste', ({ clipboardData }) =>
+    onInsert(
+      clipboardData,
+      text.value.slice(0, text.selectionStart) + text.value.slice(text.selectionEnd),
+    ),
+  );
+  text.addEventListener('drop', ({ dataTransfer }) => onInsert(dataTransfer, text.value));
+
   async function content() {
     const chosen = file.files?.[0];
-    // A text area turns every line break into \n.
-    if (!chosen)
-      return original?.includes('\r\n') ? text.value.replaceAll('\n', '\r\n') : text.value;
+    if (!chosen) return ends.value === 'CRLF' ? text.value.replaceAll('\n', '\r\n') : text.value;
     if (chosen.size > FILE_BYTES_MAX)
       throw new Error(`The file is ${size(chosen.size)}, which is too large for a value.`);
     return new Uint8Array(await chosen.arrayBuffer());
@@ -155,13 +205,14 @@ function newForm(id, key, value) {
 
   /** @param {string} target */
   const leave = (target) => {
-    drafts.delete(id);
+    dropDraft(href);
     if (element.isConnected) location.assign(keyHref(target));
   };
   async function save() {
     show(problem);
     const target = key ?? keyInput.value;
-    if (!may.swap(target)) throw new Error(refusal(target));
+    const why = refusal(target);
+    if (why) throw new Error(why);
     const next = newValue(await content(), type.value);
     // Whatever was typed during a slow write would be lost.
     /** @param {boolean} isLocked */
@@ -183,7 +234,7 @@ function newForm(id, key, value) {
 
   const element = h(
     'form',
-    { class: 'card stack editor', onsubmit, oninput: () => drafts.set(id, form) },
+    { class: 'card stack editor', onsubmit },
     h(
       'div',
       { class: 'heading' },
@@ -197,7 +248,10 @@ function newForm(id, key, value) {
       ),
     ),
     news,
+    key && readOnlyNotice(key),
+    pasted,
     problem,
+    ends,
     !key &&
       field('Key', keyInput, [
         'Use / for folders. Writes need a majority of the voters if the key starts with ',
@@ -225,23 +279,12 @@ function newForm(id, key, value) {
     ),
   );
 
-  /** @param {Stored | null} latest */
-  const onLatest = (latest) =>
-    show(
-      news,
-      latest?.uuid !== value?.uuid &&
-        notice(
-          'warn',
-          'This key has changed since you began. When you save, you will see both values and can choose.',
-        ),
-    );
   const onShown = () => {
+    suggestType();
     lines.update();
     if (key) return (original === null ? file : text).focus();
     keyInput.focus();
     keyInput.setSelectionRange(keyInput.value.length, keyInput.value.length);
   };
-  /** @type {Draft} */
-  const form = { element, onLatest, onShown };
-  return form;
+  return { form: element, onShown };
 }

@@ -2,38 +2,37 @@
 
 import { forEachItem, getJson, path, request, unless } from './api.js';
 import { ask, h } from './dom.js';
-import { count, name, number } from './format.js';
-import { keyHref } from './links.js';
+import { count, name, now, number } from './format.js';
+import { examples, keyHref } from './links.js';
 import { confirmDrift } from './managed.js';
 import { may } from './session.js';
 import { isStrong } from './value.js';
 import { reportWrite, write, writeKey } from './write.js';
 
-const EXAMPLES = 5;
-
 /** @param {string} prefix */
 export async function deleteFolder(prefix) {
   const folder = `${prefix}/`;
   const { hash } = location;
+  const at = new Date(now()).toISOString();
   if (!(await confirmDrift(folder))) return;
   // The node refuses a prefix delete of strong keys, and from a token that may only swap.
   const deleted = await (isStrong(folder) || !may.write(prefix)
     ? keyByKey(prefix)
     : atOnce(prefix));
   if (deleted === null) return;
-  reportWrite(folder, `Deleted ${count(deleted, 'key')}.`);
+  const undo = h('a', { href: keyHref(folder, { at, deleted: '' }) }, 'Undo');
+  reportWrite(folder, `Deleted ${count(deleted, 'key')}.`, undo);
   if (location.hash === hash) location.assign(keyHref(prefix.replace(/[^/]*$/, '')));
 }
 
 /** @param {string} prefix @param {Api.ScanPage} page */
 function confirmDelete(prefix, { items, next }) {
   const keys = `${next ? 'more than ' : ''}${count(items.length, 'key')}`;
-  const examples = items.slice(0, EXAMPLES).map(({ key }) => h('li', {}, name(key)));
   return ask({
     title: 'Delete this folder?',
     body: [
       h('p', {}, `This deletes ${keys} under `, name(`${prefix}/`), ' on every node.'),
-      h('ul', { class: 'value examples' }, examples, items.length > EXAMPLES && h('li', {}, '…')),
+      examples(items),
     ],
     yes: `Delete ${keys}`,
     danger: true,
@@ -63,7 +62,7 @@ async function atOnce(prefix) {
     );
     if (
       !(await ask({
-        title: 'Nothing has been deleted yet',
+        title: 'The folder has not been deleted yet',
         body,
         yes: 'Delete it anyway',
         danger: true,

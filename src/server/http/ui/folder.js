@@ -3,33 +3,40 @@
 // A scan would also fetch all subfolders and whole values. So the table lists the folder, and reads
 // the beginning of each value whose version it does not have yet.
 
-import { forEachItem, hasFolder, hasKey, listFolder, reloader } from './api.js';
-import { badge, button, empty, h, loading, notice, show, whileBusy } from './dom.js';
+import { forEachItem, hasFolder, hasKey, listFolder } from './api.js';
+import { badge, button, empty, h, notice, show, whileBusy } from './dom.js';
+import { draftAt, dropDraft, keepDraft } from './drafts.js';
 import { deleteFolder } from './erase.js';
 import { name, size, time, visible } from './format.js';
 import { keyHref, trail } from './links.js';
+import { live } from './live.js';
+import { MANIFEST } from './managed.js';
+import { remember, rowsIn } from './place.js';
 import { rolloutHref } from './rollout.js';
-import { covers, may, roots } from './session.js';
-import { isCutOff, learnNames, nodeName, status } from './status.js';
+import { covers, may, readOnlyNotice, roots } from './session.js';
+import { learnNames, nodeName, status } from './status.js';
 import { swapKey } from './swap.js';
-import { isStrong, newValue, readValue, textOf, typeFor } from './value.js';
+import { isStrong, newValue, readValue, textOf } from './value.js';
 import { reportWrite } from './write.js';
 
 const PAGE_ROWS = 50;
+const POLL_MS = 2000;
 const SHORT_BYTES_MAX = 200;
 
 /**
  * Shows a folder. Returns a function to call with each key that changes, or none if any may have.
  * @param {Element} place
  * @param {string} folder
+ * @param {URLSearchParams} query
  * @param {AbortSignal} signal
  * @returns {(changed?: string) => void}
  */
-export function folderPane(place, folder, signal) {
+export function folderPane(place, folder, query, signal) {
   const prefix = folder.slice(0, -1);
+  const isReadable = may.read(prefix);
   /** @type {Map<string, Row>} */
   const rows = new Map();
-  let wanted = PAGE_ROWS;
+  let wanted = rowsIn(query, PAGE_ROWS);
   const body = h('tbody', {});
   const titles = ['Key', 'Value', 'Written', 'By'].map((title) => h('th', { scope: 'col' }, title));
   const table = h(
@@ -38,8 +45,7 @@ export function folderPane(place, folder, signal) {
     h('thead', {}, h('tr', {}, titles)),
     body,
   );
-  const state = h('div', {}, loading());
-  const caveat = notice('warn', 'This node is cut off, so its copies of these keys may be behind.');
+  const [slot, state] = [h('div', {}), h('div', {})];
   const source = h(
     'p',
     { class: 'muted', hidden: !isStrong(folder) },
@@ -59,9 +65,29 @@ export function folderPane(place, folder, signal) {
     'div',
     { class: 'heading' },
     trail(folder, isStrong(folder) && badge('strong', 'Strong')),
-    remove,
+    h(
+      'div',
+      { class: 'actions' },
+      isReadable &&
+        !isStrong(folder) &&
+        h('a', { class: 'button', href: keyHref(folder, { at: '' }) }, 'Deleted keys'),
+      remove,
+    ),
   );
-  show(place, h('div', { class: 'card stack' }, heading, caveat, managed, table, state, source));
+  show(
+    place,
+    h(
+      'div',
+      { class: 'card stack' },
+      heading,
+      isReadable && readOnlyNotice(folder),
+      managed,
+      table,
+      slot,
+      state,
+      source,
+    ),
+  );
 
   /**
    * Adds and removes single rows, so that the focus and anything that was typed stay.
@@ -86,12 +112,11 @@ export function folderPane(place, folder, signal) {
   }
 
   async function load() {
-    const isReadable = may.read(prefix);
     const { children, hasMore } = await (isReadable
       ? listFolder(prefix, wanted, signal)
       : listRoots(prefix, signal));
     arrange(children);
-    managed.hidden = !rows.has(`${folder}.kvs-manifest/`);
+    managed.hidden = !rows.has(folder + MANIFEST);
     table.hidden = rows.size === 0;
     remove.hidden = table.hidden || !prefix || !isReadable || !may.swap(folder);
     show(
@@ -102,24 +127,19 @@ export function folderPane(place, folder, signal) {
         ),
       hasMore &&
         button('Show more', () => {
-          wanted += PAGE_ROWS;
-          reload();
+          remember({ rows: (wanted += PAGE_ROWS) });
+          reload('now');
         }),
     );
     await forEachItem([...rows.values()], (row) => row.load(signal));
   }
-  const reload = reloader(signal, load, (error) => {
-    // Once there are rows, they stay, and the banner explains why they may be out of date.
-    if (table.hidden || !error.isTemporary) show(state, notice('bad', error.message));
-  });
+  // The view's one watch covers only one of the prefixes that such a list is made of.
+  const reload = live(signal, load, { slot, everyMs: isReadable ? Infinity : POLL_MS });
   const onStatus = () => {
-    caveat.hidden = !(isStrong(folder) && isCutOff());
     // No watch tells when a write has been sent.
     if ([...rows.values()].some(({ child }) => child.isUnsent)) reload();
   };
   status.addEventListener('change', onStatus, { signal });
-  onStatus();
-  reload();
   return (changed) => (changed === undefined || changed.startsWith(folder)) && reload();
 }
 
@@ -210,6 +230,8 @@ class Row {
   /** @param {Stored} value @param {string} line @param {string} ending */
   #edit(value, line, ending) {
     const { id: key, label } = this.child;
+    const href = keyHref(key, { edit: '' });
+    if (draftAt(href)) return location.assign(href);
     const input = h('input', {
       value: line,
       'aria-label': `Value of ${visible(label)}`,
@@ -221,29 +243,32 @@ class Row {
     const close = () => {
       const hadFocus = form.contains(document.activeElement);
       this.isEditing = false;
+      dropDraft(href);
       this.#showValue();
       if (hadFocus) this.element.querySelector('a')?.focus();
       this.#reload();
     };
     const save = async () => {
-      const next = newValue(input.value + ending, typeFor(key, value.type));
+      const next = newValue(input.value + ending, value.type);
+      show(problem);
       input.readOnly = true;
-      if (await swapKey(key, value, next, value.expiresAt && 'keep')) {
-        reportWrite(key, 'Saved.');
-        // The old value must not come back until the table next loads.
-        this.#value = null;
-        await this.load().catch(() => {});
-      }
+      const swapped = swapKey(key, value, next, value.expiresAt && 'keep');
+      if (!(await swapped.finally(() => (input.readOnly = false)))) return;
+      reportWrite(key, 'Saved.');
+      // The old value must not come back until the table next loads.
+      this.#value = null;
+      await this.load().catch(() => {});
       close();
     };
     const form = h('form', {}, input, submit, button('Cancel', close), problem);
+    // If the user leaves, the editor continues this draft.
+    form.addEventListener('input', () =>
+      keepDraft(href, { label: key, seen: value, form, fields: { text: input.value + ending } }),
+    );
     form.addEventListener('keydown', (event) => event.key === 'Escape' && close());
     form.addEventListener('submit', (event) => {
       event.preventDefault();
-      whileBusy(submit, save).catch((error) => {
-        input.readOnly = false;
-        show(problem, notice('bad', error.message));
-      });
+      whileBusy(submit, save).catch((error) => show(problem, notice('bad', error.message)));
     });
     this.isEditing = true;
     show(this.#content, form);

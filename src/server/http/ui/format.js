@@ -72,6 +72,15 @@ export function time(at) {
   return h('time', { datetime: exact, title: exact }, relative(exact));
 }
 
+/**
+ * Spells a time in the browser's zone, as `2027-01-07T10:00:00`.
+ * @param {string | number} at An RFC 3339 time, or a version's timestamp.
+ */
+export function localTime(at) {
+  const date = new Date(typeof at === 'number' ? at / 1000 : at);
+  return new Date(date.getTime() - 60_000 * date.getTimezoneOffset()).toISOString().slice(0, 19);
+}
+
 export function refreshTimes() {
   for (const element of document.getElementsByTagName('time')) {
     const text = relative(element.dateTime);

@@ -3,7 +3,7 @@
 import { path, request, unless } from './api.js';
 import { difference } from './diff.js';
 import { badge, button, card, h, show } from './dom.js';
-import { name, size, time } from './format.js';
+import { localTime, name, size, time, visible } from './format.js';
 import { may } from './session.js';
 import { nodeName } from './status.js';
 import { restore } from './swap.js';
@@ -35,6 +35,8 @@ export function historyCard(key, signal) {
   const element = h('div', {});
   /** @type {Map<string, boolean>} Whether the user has opened or closed a revision, by uuid. */
   const chosen = new Map();
+  /** @type {Map<string, string>} What the user compares a revision with, by uuid. */
+  const compared = new Map();
   /** @type {string | undefined} */
   let shown;
 
@@ -60,13 +62,43 @@ export function historyCard(key, signal) {
       : value && button('Restore this value', bringBack(value, 'Restored.'));
 
     const body = h('div', { class: 'stack' });
+    const changes = h('div', {});
+    const others = revisions.filter((other) => other !== revision);
+    const baseline = () =>
+      others.find(({ uuid }) => uuid === compared.get(revision.uuid)) ?? parent;
+    const compare = () => show(changes, difference(fromEnvelope(baseline()), value));
+    /** @param {Api.Revision} other */
+    const option = (other) => {
+      const role =
+        other === parent ? ' (the one before)' : other.outcome === 'current' ? ' (current)' : '';
+      const text = `${localTime(other.timestamp).replace('T', ' ')} on ${visible(nodeName(other.origin))}`;
+      return h('option', { value: other.uuid, selected: other === baseline() }, text + role);
+    };
+    const onchange = () => {
+      compared.set(revision.uuid, choice.value);
+      compare();
+    };
+    const choice = h(
+      'select',
+      { onchange },
+      !parent && h('option', { value: '' }, 'No value'),
+      others.map(option),
+    );
     // Comparing takes time, so wait until the user asks.
-    const fill = () =>
+    const fill = () => {
+      if (body.hasChildNodes()) return;
+      compare();
       show(
         body,
-        difference(fromEnvelope(parent), value),
-        may.swap(key) && action && h('div', {}, action),
+        changes,
+        h(
+          'div',
+          { class: 'heading' },
+          may.swap(key) && action,
+          others.length > 0 && h('label', { class: 'compare' }, 'Compared with', choice),
+        ),
       );
+    };
     const isOpen = chosen.get(revision.uuid) ?? index === 0;
     const onclick = () => {
       chosen.set(revision.uuid, !details.open);

@@ -1,12 +1,14 @@
 // One key: its value, what is known about it, and its history.
 
-import { getJson, path, pause, reloader, unless } from './api.js';
-import { ask, badge, button, empty, facts, h, loading, notice, show } from './dom.js';
+import { getJson, path, pause, unless } from './api.js';
+import { ask, badge, button, empty, facts, h, notice, show } from './dom.js';
+import { draftAt } from './drafts.js';
 import { editor } from './editor.js';
 import { name, size, time, visible } from './format.js';
 import { historyCard } from './history.js';
 import { keyHref, trail } from './links.js';
-import { may } from './session.js';
+import { live } from './live.js';
+import { may, readOnlyNotice } from './session.js';
 import { learnNames, nodeName, status } from './status.js';
 import { swapKey } from './swap.js';
 import { forms, isStrong, readValue, readWhole, showValue } from './value.js';
@@ -29,7 +31,8 @@ export function keyPane(place, key, query, signal) {
     show(place, h('div', { class: 'card' }, trail(key), empty('Your token cannot read this key.')));
     return null;
   }
-  const main = h('div', { class: 'card stack' }, trail(key), loading());
+  const slot = h('div', {});
+  const main = h('div', { class: 'card stack' }, trail(key), slot);
   const history = historyCard(key, signal);
   show(place, main, history.element);
   /** Identifies what is on screen. */
@@ -56,19 +59,15 @@ export function keyPane(place, key, query, signal) {
         : absent(key);
       const caveat =
         'This is the copy on this node, which may be behind. The voters have not confirmed it yet.';
-      show(main, heading, isCopy && notice('warn', caveat), rest);
+      show(main, heading, isCopy && notice('warn', caveat), readOnlyNotice(key), rest);
     }
     shown = state;
     await history.load(value);
   };
-  const reload = reloader(
-    signal,
-    () => read(key, signal, query.has('edit') && may.swap(key) ? edit : view),
-    // Once there is a value, it stays, and the banner explains why it may be out of date.
-    (error) => shown || show(main, trail(key), notice('bad', error.message)),
-  );
+  // A draft must stay within reach, even if it can no longer be saved.
+  const isEditing = query.has('edit') && (may.swap(key) || draftAt(keyHref(key, { edit: '' })));
+  const reload = live(signal, () => read(key, signal, isEditing ? edit : view), { slot });
   status.addEventListener('change', () => isPending && reload(), { signal });
-  reload();
   return (changed) => (changed === undefined || changed === key) && reload();
 }
 

@@ -7,6 +7,8 @@ import { visible } from './format.js';
 import { keyPane } from './key.js';
 import { keyHref } from './links.js';
 import { watch } from './live.js';
+import { pastPane } from './past.js';
+import { isNewVisit, remember } from './place.js';
 import { search } from './search.js';
 import { covers, roots, writablePrefix } from './session.js';
 import { Tree } from './tree.js';
@@ -65,10 +67,10 @@ export function keysView(place, signal) {
     searched = undefined;
     /** @type {OnChange} */
     const onChange = (kind, key) => {
+      onPaneChange?.(key);
       if (kind === 'superseded') return;
       tree.onChange(kind, key);
       results?.onChange(kind, key);
-      onPaneChange?.(key);
     };
     // One watch serves the whole view, as a browser has few connections to spare.
     watch(root, rootSignal, onChange);
@@ -83,11 +85,7 @@ export function keysView(place, signal) {
   }
 
   filter.addEventListener('input', () => {
-    const [base, rest] = location.hash.split('?');
-    const query = new URLSearchParams(rest);
-    if (filter.value) query.set('filter', filter.value);
-    else query.delete('filter');
-    history.replaceState(null, '', `${base}?${query}`.replace(/\?$/, ''));
+    remember({ filter: filter.value });
     clearTimeout(typing);
     typing = setTimeout(showList, TYPING_PAUSE_MS);
   });
@@ -96,11 +94,13 @@ export function keysView(place, signal) {
   return ({ path, query }) => {
     const root = roots().find((root) => covers(root, path)) ?? roots()[0];
     if (root !== tree?.root) openRoot(root);
-    if (query.has('filter') || !path) filter.value = query.get('filter') ?? '';
+    const isFolder = path === '' || path.endsWith('/');
+    // The matches stay beside a key while the user works on it.
+    if (isNewVisit() && !isFolder && !query.has('filter')) remember({ filter: filter.value });
+    else filter.value = query.get('filter') ?? '';
     showList();
     tree.select(path);
 
-    const isFolder = path === '' || path.endsWith('/');
     const folder = path.slice(0, Math.max(path.lastIndexOf('/'), 0)) || root;
     const writable = writablePrefix(folder) ?? writablePrefix(root);
     create.hidden = writable === undefined;
@@ -114,14 +114,14 @@ export function keysView(place, signal) {
     onPaneChange = null;
     if (!isFolder) onPaneChange = keyPane(content, path, query, paneSignal);
     else if (query.has('new') && !create.hidden) editor(content, { folder: path });
-    else onPaneChange = folderPane(content, path, paneSignal);
+    else if (query.has('at')) onPaneChange = pastPane(content, path, query, paneSignal);
+    else onPaneChange = folderPane(content, path, query, paneSignal);
     document.title = `${visible(path) || 'Keys'} · kvs`;
 
     // A phone has room for only one side, and the keyboard focus must not stay on the other.
-    place.classList.toggle('has-pane', !isFolder || query.has('new'));
+    place.classList.toggle('has-pane', !isFolder || query.has('new') || query.has('at'));
     const isListHidden = list.offsetParent === null;
     if (!pane.contains(document.activeElement) && (hadFocus || isListHidden))
       pane.focus({ preventScroll: true });
-    if (isListHidden) scrollTo(0, 0);
   };
 }

@@ -1,8 +1,10 @@
-// Links to keys and folders.
+// Names keys, folders and sites, and links to them.
 
 import { encodeKey } from './api.js';
 import { h } from './dom.js';
 import { name } from './format.js';
+
+const EXAMPLES = 5;
 
 /**
  * Returns the URL of a key, or of a folder if `path` ends with `/`.
@@ -10,8 +12,23 @@ import { name } from './format.js';
  * @param {Record<string, string>} query
  */
 export function keyHref(path, query = {}) {
-  return `#/keys/${encodeKey(path)}?${new URLSearchParams(query)}`.replace(/=$|\?$/, '');
+  return `#/keys/${encodeKey(path)}?${new URLSearchParams(query)}`.replace(/=(?=&|$)|\?$/g, '');
 }
+
+/** @param {string} siteName */
+export const siteHref = (siteName) => `#/sites/${encodeURIComponent(siteName)}`;
+
+/**
+ * Names the first few keys.
+ * @param {{key: string}[]} items
+ */
+export const examples = (items) =>
+  h(
+    'ul',
+    { class: 'value examples' },
+    items.slice(0, EXAMPLES).map(({ key }) => h('li', {}, name(key))),
+    items.length > EXAMPLES && h('li', {}, '…'),
+  );
 
 /**
  * Shows a path as a heading, with a link to each folder above it.

@@ -9,7 +9,7 @@ import { keyHref } from './links.js';
 import { confirmDrift } from './managed.js';
 import { may, refusal } from './session.js';
 import { learnNames, nodeName, rememberName } from './status.js';
-import { expiryWarning, remainingTtl } from './swap.js';
+import { expiryWarning, hasExpired, remainingTtl } from './swap.js';
 import { forms, fromEnvelope, readValue, showValue } from './value.js';
 import { jsonBody, reportWrite, write } from './write.js';
 
@@ -58,7 +58,13 @@ export class Report {
     });
     const lost = fromEnvelope(item.lost);
     const base = item.base === undefined ? undefined : fromEnvelope(item.base);
-    const state = JSON.stringify([current?.uuid, item.unverified, !lost?.bytes, !base?.bytes]);
+    const state = JSON.stringify([
+      current?.uuid,
+      item.unverified,
+      !lost?.bytes,
+      hasExpired(lost),
+      !base?.bytes,
+    ]);
     if (state === this.#shown) return;
     rememberName(item.lost.origin, item.lost_by);
     rememberName(item.winner?.origin, item.won_by);

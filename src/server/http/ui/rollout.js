@@ -1,12 +1,14 @@
 // How far each `kvs apply` has come: a summary for the first screen, and a view for one prefix.
 
-import { asProblem, encodeKey, getJson, path, pause, poll, unless } from './api.js';
-import { badge, button, empty, h, loading, notice, renewer, show, svg, table } from './dom.js';
+import { encodeKey, getJson, path, unless } from './api.js';
+import { badge, button, empty, h, notice, renewer, show, svg, table } from './dom.js';
 import { count, name, now, number, sentence, time, visible } from './format.js';
 import { keyHref } from './links.js';
+import { live } from './live.js';
+import { remember, rowsIn } from './place.js';
 import { may } from './session.js';
-import { healthBadge, worstFirst } from './site.js';
-import { status } from './status.js';
+import { byUrgency, healthBadge } from './site.js';
+import { status, vouched } from './status.js';
 
 const POLL_MS = 1000;
 const SUMMARY_POLL_MS = 4000;
@@ -19,8 +21,20 @@ const STATES = {
   failed: ['bad', 'Failed'],
   pending: ['warn', 'Pending'],
   away: ['plain', 'Away'],
+  never: ['plain', 'Never connected'],
 };
-const URGENCY = ['failed', 'pending', 'away', 'last_ran', 'running'];
+const ORDER = byUrgency(['failed', 'pending', 'away', 'last_ran', 'running', 'never']);
+
+/**
+ * Tells the sites that have never connected from those that are away. They hold up no rollout.
+ * @param {Api.Rollout} rollout
+ */
+const withNewSites = (rollout) => ({
+  ...rollout,
+  sites: rollout.sites.map((site) =>
+    site.state === 'away' && !site.last_contact_at ? { ...site, state: 'never' } : site,
+  ),
+});
 
 /** @param {string} prefix */
 export const rolloutHref = (prefix) => `#/rollout/${encodeKey(prefix)}`;
@@ -37,7 +51,7 @@ function progress({ manifest, sites, drift }) {
     return svg('rect', { class: tone, x: x - width, width, height: 1 });
   });
   const running = inState(sites, 'running');
-  const others = ['last_ran', 'failed', 'pending', 'away'].map((state) => {
+  const others = ['last_ran', 'failed', 'pending', 'away', 'never'].map((state) => {
     const [n, [tone, title]] = [inState(sites, state), STATES[state]];
     return n > 0 && badge(tone, `${number(n)} ${title.toLowerCase()}`);
   });
@@ -62,17 +76,15 @@ function progress({ manifest, sites, drift }) {
  */
 export function fleetSummary(signal, onLoad) {
   const place = h('div', {});
-  poll(SUMMARY_POLL_MS, signal, async () => {
-    if (status.cluster?.site) return;
-    const began = performance.now();
+  const load = async () => {
     const listed = may.manageSites()
       ? await unless(['feature_disabled'], getJson('/sites', signal))
       : null;
-    const sites = listed?.sites ?? [];
+    const sites = listed?.sites.map(vouched) ?? [];
     const rollouts = new Map();
     for (const prefix of (await getJson('/rollouts', signal)).prefixes) {
       const found = await unless(['too_many_operations'], getJson(path('rollout', prefix), signal));
-      if (found?.manifest) rollouts.set(prefix, found);
+      if (found?.manifest) rollouts.set(prefix, withNewSites(found));
     }
     onLoad({ sites, rollouts });
     const rows = [...rollouts].map(([prefix, rollout]) => {
@@ -83,6 +95,7 @@ export function fleetSummary(signal, onLoad) {
     const groups = [
       ['good', inState(sites, 'connected'), 'connected'],
       ['plain', inState(sites, 'away'), 'away'],
+      ['warn', inState(sites, 'unknown'), 'out of sight'],
       ['plain', inState(sites, 'never'), 'never connected'],
       ['bad', sites.filter(({ health }) => health === 'failing').length, 'failing'],
       ['warn', sites.filter(({ health }) => health === 'warning').length, 'with a warning'],
@@ -97,9 +110,9 @@ export function fleetSummary(signal, onLoad) {
       place,
       sites.length + rows.length > 0 && h('section', { class: 'card stack' }, heading, rows),
     );
-    // With thousands of sites, these requests would keep the node busy.
-    await pause(Math.min(5 * (performance.now() - began), 30_000));
-  });
+  };
+  // With thousands of sites, these requests would keep the node busy.
+  if (!status.cluster?.site) live(signal, load, { everyMs: SUMMARY_POLL_MS, restMaxMs: 30_000 });
   return place;
 }
 
@@ -144,59 +157,58 @@ function driftNotice(prefix, { drift }) {
 /** @param {Element} place @param {AbortSignal} signal @returns {Follow} */
 export function rolloutView(place, signal) {
   const renew = renewer(signal);
-  return ({ path: prefix }) => {
+  return ({ path: prefix, query }) => {
     const paneSignal = renew();
-    const body = h('div', { class: 'stack' }, loading());
+    const [slot, body] = [h('div', {}), h('div', { class: 'stack' })];
     const heading = h(
       'div',
       { class: 'heading' },
       h('h1', {}, 'Rollout of ', name(`${prefix}/`)),
-      h('a', { class: 'button', href: keyHref(`${prefix}/`) }, 'Show the files'),
+      h(
+        'div',
+        { class: 'actions' },
+        h('a', { class: 'button', href: keyHref(`${prefix}/`) }, 'Show the files'),
+        h('a', { class: 'button', href: keyHref(`${prefix}/`, { at: '' }) }, 'Roll back'),
+      ),
     );
-    place.replaceChildren(h('section', { class: 'stack' }, heading, body));
-    let rows = PAGE_ROWS;
-    poll(POLL_MS, paneSignal, async () => {
-      try {
-        const rollout = await getJson(path('rollout', prefix), paneSignal);
-        const { manifest, sites, drift } = rollout;
-        if (!manifest) return show(body, empty('Nothing has been applied to this prefix'));
-        sites.sort(
-          (a, b) =>
-            URGENCY.indexOf(a.state) - URGENCY.indexOf(b.state) ||
-            worstFirst(a, b) ||
-            a.name.localeCompare(b.name, 'en', { numeric: true }),
-        );
-        show(
-          body,
-          drift.length > 0 && driftNotice(prefix, rollout),
+    place.replaceChildren(h('section', { class: 'stack' }, heading, slot, body));
+    let rows = rowsIn(query, PAGE_ROWS);
+    const showMore = () => {
+      remember({ rows: (rows *= 2) });
+      reload('now');
+    };
+    const load = async () => {
+      const rollout = withNewSites(await getJson(path('rollout', prefix), paneSignal));
+      const { manifest, sites, drift } = rollout;
+      if (!manifest) return show(body, empty('Nothing has been applied to this prefix'));
+      sites.sort(ORDER);
+      show(
+        body,
+        drift.length > 0 && driftNotice(prefix, rollout),
+        h(
+          'div',
+          { class: 'card stack' },
           h(
-            'div',
-            { class: 'card stack' },
-            h(
-              'p',
-              { class: 'muted' },
-              name(manifest.author),
-              ' applied ',
-              name(manifest.label),
-              ' ',
-              time(manifest.applied_at),
-              '.',
-            ),
-            sites.length > 0
-              ? [progress(rollout), table(COLUMNS, sites.slice(0, rows))]
-              : empty(
-                  status.cluster?.site
-                    ? 'Only members know the sites'
-                    : 'No site may read this prefix',
-                ),
-            sites.length > rows && button('Show more', () => (rows *= 2)),
+            'p',
+            { class: 'muted' },
+            name(manifest.author),
+            ' applied ',
+            name(manifest.label),
+            ' ',
+            time(manifest.applied_at),
+            '.',
           ),
-        );
-      } catch (error) {
-        const { isTemporary, message } = asProblem(error);
-        if (!isTemporary) show(body, notice('bad', message));
-        throw error;
-      }
-    });
+          sites.length > 0
+            ? [progress(rollout), table(COLUMNS, sites.slice(0, rows))]
+            : empty(
+                status.cluster?.site
+                  ? 'Only members know the sites'
+                  : 'No site may read this prefix',
+              ),
+          sites.length > rows && button('Show more', showMore),
+        ),
+      );
+    };
+    const reload = live(paneSignal, load, { everyMs: POLL_MS, slot });
   };
 }

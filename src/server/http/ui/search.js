@@ -1,10 +1,11 @@
 // Finds the keys that contain a text. The node has no index for that, so the page reads the keys
 // as a stream and shows the matches as they arrive.
 
-import { hasFolder, hasKey, lines, path, reloader, request } from './api.js';
-import { button, h, notice, show } from './dom.js';
-import { count, name, number } from './format.js';
+import { hasFolder, hasKey, lines, path, request } from './api.js';
+import { button, h, show } from './dom.js';
+import { name, number } from './format.js';
 import { keyHref } from './links.js';
+import { live } from './live.js';
 import { covers } from './session.js';
 
 const MATCHES_MAX = 200;
@@ -19,70 +20,90 @@ const KEYS_UNASKED_MAX = 100_000;
  */
 export function search(root, text, signal) {
   const progress = h('p', { class: 'muted', role: 'status' }, 'Searching…');
-  const more = h('div', {});
+  const [slot, more] = [h('div', {}), h('div', {})];
   const list = h('ul', { class: 'matches' });
-  /** @type {Map<string, Element>} */
-  const found = new Map();
-  /** @param {string} key */
-  const add = (key) => {
-    if (found.has(key) || found.size >= MATCHES_MAX) return;
-    const link = h('a', { href: keyHref(key, { filter: text }) }, name(key));
-    found.set(key, list.appendChild(h('li', {}, link)));
-  };
   const needle = text.toLowerCase();
+  let folder = root;
+  let keysMax = KEYS_UNASKED_MAX;
+  /** @type {Set<string>} */
+  const found = new Set();
+  /** @type {Set<string>} Deleted during the scan, which may still have them. */
+  const gone = new Set();
+  /** @type {'running' | 'whole' | 'enough matches' | 'enough keys'} */
+  let scan = 'running';
+
+  function render() {
+    const matches = found.size === 1 ? '1 match' : `${found.size || 'No'} matches`;
+    const texts = {
+      running: 'Searching…',
+      whole: [matches, folder !== root && [' under ', name(folder)], '.'],
+      'enough matches': `The first ${number(found.size)} matches. Type more to narrow them down.`,
+      'enough keys': `${matches} in the first ${number(keysMax)} keys.`,
+    };
+    /** @param {string} key */
+    const item = (key) => h('li', {}, h('a', { href: keyHref(key, { filter: text }) }, name(key)));
+    show(progress, texts[scan]);
+    show(more, scan === 'enough keys' && button('Search all keys', searchAll));
+    show(list, [...found].sort().map(item));
+  }
+
+  function searchAll() {
+    [keysMax, scan] = [Infinity, 'running'];
+    render();
+    reload('now');
+  }
+
+  /** @param {string} key */
+  const isMatch = (key) => covers(folder, key) && key.toLowerCase().includes(needle);
+
+  /** @param {string} key Returns whether that is news. */
+  function add(key) {
+    if (!isMatch(key) || gone.has(key) || found.has(key)) return false;
+    if (found.size < MATCHES_MAX) return Boolean(found.add(key));
+    const isNews = scan !== 'enough matches';
+    scan = 'enough matches';
+    return isNews;
+  }
+
+  /** @returns {Promise<typeof scan>} */
+  async function readKeys() {
+    const headers = { accept: 'application/x-ndjson' };
+    const target = path('scan', folder, { consistency: 'local' });
+    let read = 0;
+    for await (const batch of lines(await request(target, { headers, signal }))) {
+      if (batch.filter((line) => add(JSON.parse(line).key)).length > 0) render();
+      read += batch.length;
+      if (scan === 'enough matches') return scan;
+      if (read >= keysMax) return 'enough keys';
+    }
+    return 'whole';
+  }
+
+  async function load() {
+    folder = await namedFolder(root, text, signal);
+    scan = 'running';
+    found.clear();
+    gone.clear();
+    if (covers(root, text) && (await hasKey(text, signal))) add(text);
+    scan = await readKeys();
+    gone.clear();
+    render();
+  }
+
+  const reload = live(signal, load, { slot });
   /** @type {OnChange} */
   const onChange = (kind, key) => {
-    if (key === undefined) return;
-    if (kind === 'put') {
-      if (key.toLowerCase().includes(needle)) add(key);
-    } else {
-      found.get(key)?.remove();
-      found.delete(key);
-    }
+    if (key === undefined) return reload();
+    if (!isMatch(key)) return;
+    if (kind === 'put') gone.delete(key);
+    else if (scan === 'running') gone.add(key);
+    if (!(kind === 'put' ? add(key) : found.delete(key))) return;
+    // A match that there was no room for takes the place of the one that is gone.
+    if (kind !== 'put' && scan === 'enough matches') reload();
+    render();
   };
-
-  let keysMax = KEYS_UNASKED_MAX;
-  const run = reloader(
-    signal,
-    async () => {
-      show(more);
-      if (covers(root, text) && (await hasKey(text, signal))) add(text);
-      const folder = await namedFolder(root, text, signal);
-      const headers = { accept: 'application/x-ndjson' };
-      let read = 0;
-      const target = path('scan', folder, { consistency: 'local' });
-      for await (const batch of lines(await request(target, { headers, signal }))) {
-        for (const line of batch) onChange('put', JSON.parse(line).key);
-        read += batch.length;
-        if (found.size >= MATCHES_MAX)
-          return show(progress, `The first ${MATCHES_MAX} matches. Type more to narrow them down.`);
-        if (read >= keysMax) {
-          show(progress, `${matches(found.size)} in the first ${number(read)} keys.`);
-          return show(
-            more,
-            button('Search all keys', () => {
-              keysMax = Infinity;
-              show(progress, 'Searching…');
-              run();
-            }),
-          );
-        }
-      }
-      show(
-        progress,
-        folder === root
-          ? `${matches(found.size)} in ${count(read, 'key')}.`
-          : [matches(found.size), ' under ', name(folder), '.'],
-      );
-    },
-    (error) => show(more, notice('bad', error.message)),
-  );
-  run();
-  return { element: h('div', { class: 'search' }, progress, more, list), onChange };
+  return { element: h('div', { class: 'search' }, progress, more, list, slot), onChange };
 }
-
-/** @param {number} n */
-const matches = (n) => (n === 1 ? '1 match' : `${n || 'No'} matches`);
 
 /**
  * A text that starts with the path of a folder only needs that folder searched.

@@ -1,6 +1,7 @@
 // The token, and what it and a site's scope allow. The node enforces the rights; the page only
 // avoids offering more.
 
+import { isClosed, showClosedPort } from './closed.js';
 import { NEW_TOKEN, command } from './command.js';
 import { button, h, notice, part, show, whileBusy } from './dom.js';
 import { sentence } from './format.js';
@@ -11,17 +12,23 @@ let token = sessionStorage.getItem('token');
 let scopes = [];
 /** @type {Promise<void> | null} */
 let signingIn = null;
+/** Whether the user has a token, or the anonymous permissions that stand in for one. */
+let isTrusted = false;
+/** Whether a token could give the user more than they have without one. */
+let acceptsTokens = false;
 /**
- * The prefixes that this node may `read` and `write`, if it is a site.
- * @type {Api.Scope | undefined}
+ * What the node allows anybody: a `site` has a scope, and any node can be read-only.
+ * @type {{site?: Api.Scope, isReadOnly?: boolean}}
  */
-let site;
+let limits = {};
 
 export const currentToken = () => token;
 
-/** @param {Api.Scope} [scope] */
-export function setSite(scope) {
-  site = scope;
+/** Returns whether they have changed. @param {typeof limits} latest */
+export function setLimits(latest) {
+  const hasChanged = JSON.stringify(latest) !== JSON.stringify(limits);
+  limits = latest;
+  return hasChanged;
 }
 
 /**
@@ -40,24 +47,25 @@ function claimsOf(jwt) {
   return JSON.parse(new TextDecoder().decode(Uint8Array.from(binary, (c) => c.charCodeAt(0))));
 }
 
-/** A node without token keys accepts no token at all, and its refusal says how to open it. */
-async function whyClosed() {
-  const { detail = '' } = await (await fetchAs('/cluster')).json().catch(() => ({}));
-  return detail.includes('--anonymous-scopes') ? sentence(detail) : undefined;
-}
-
 /** Finds out what the user may do, and asks for a token if the answer is nothing. */
 export async function openSession() {
-  /** @param {string} path */
-  const isOpen = async (path) => (await fetchAs(path, { method: 'HEAD' })).status !== 401;
   if (!token) {
-    if (await isOpen('/cluster')) {
-      scopes = ['admin'];
+    const response = await fetchAs('/cluster');
+    const body = await response.json();
+    if (response.ok) {
+      const { anonymous } = /** @type {Api.Cluster} */ (body).node;
+      scopes = (anonymous?.scope ?? 'admin').split(/\s+/);
+      acceptsTokens = Boolean(anonymous?.accepts_tokens);
+      isTrusted = true;
       return;
     }
-    if (await isOpen('/ls/?limit=1')) sessionStorage.setItem('anonymous', 'read:');
-    else await signIn(await whyClosed());
+    if (response.status !== 401) throw new Error(body.detail);
+    acceptsTokens = true;
+    const listed = await fetchAs('/ls/?limit=1', { method: 'HEAD' });
+    if (listed.status !== 401) sessionStorage.setItem('anonymous', 'read:');
+    else await signIn(isClosed(body.detail) ? body.detail : undefined);
   }
+  isTrusted = Boolean(token);
   scopes = [sessionStorage.getItem('anonymous'), token && claimsOf(token).scope]
     .join(' ')
     .split(' ');
@@ -82,36 +90,45 @@ export const covers = (prefix, path) => prefix === '' || `${path}/`.startsWith(`
 /** @param {string[]} kinds @param {string} path */
 const allows = (kinds, path) => prefixes(...kinds).some((prefix) => covers(prefix, path));
 
-/** @param {string} path */
-const siteWrites = (path) => !site || site.write.some((prefix) => covers(prefix, path));
-
 /**
- * Only Consul's API writes its sessions.
- * @param {string} path
- */
-const isReserved = (path) => covers('strong/.consul', path);
-
-/**
- * Says why the user cannot write a key.
+ * Says why the user cannot write a key, if they cannot. Every write of the page names a version,
+ * which is all that the `cas` scope asks for.
  * @param {string} key
  */
-export const refusal = (key) =>
-  isReserved(key)
-    ? 'This key is reserved for Consul’s sessions.'
-    : `${siteWrites(key) ? 'Your token' : 'This site'} cannot write this key.`;
+export function refusal(key) {
+  if (covers('strong/.consul', key)) return 'These keys are reserved for Consul’s sessions.';
+  if (limits.site && !limits.site.write.some((prefix) => covers(prefix, key)))
+    return 'This site’s scope does not let it write here. Make the change on a member.';
+  if (!allows(['write', 'cas'], key))
+    return token
+      ? 'Your token may not write here.'
+      : 'Requests without a token may not write here.';
+  if (limits.isReadOnly)
+    return 'This node is in read-only mode. The Cluster view says how to end it.';
+}
+
+/**
+ * Says why nothing can be written at a key or in a folder, if that is so.
+ * @param {string} path
+ */
+export function readOnlyNotice(path) {
+  const isFolder = path === '' || path.endsWith('/');
+  const key = path.replace(/\/$/, '');
+  const why = isFolder && writablePrefix(key) !== undefined ? undefined : refusal(key);
+  return why && notice('plain', h('strong', {}, 'Read-only. '), why);
+}
 
 export const may = {
-  seeCluster: () => Boolean(token) || scopes.includes('admin'),
-  merge: () => Boolean(token) || scopes.includes('admin'),
+  seeCluster: () => isTrusted,
+  merge: () => isTrusted,
   seeMetrics: () => scopes.includes('admin') || scopes.includes('metrics'),
-  manageSites: () => scopes.includes('admin') && !site,
+  manageSites: () => scopes.includes('admin') && !limits.site,
   /** @param {string} path */
   read: (path) => allows(['read'], path),
-  // Every write of the page names a version, which is all that the `cas` scope asks for.
   /** @param {string} path */
-  swap: (path) => allows(['write', 'cas'], path) && siteWrites(path) && !isReserved(path),
+  swap: (path) => !refusal(path),
   /** @param {string} path */
-  write: (path) => allows(['write'], path),
+  write: (path) => allows(['write'], path) && !limits.isReadOnly,
 };
 
 /** The widest prefixes that the user may read. */
@@ -126,15 +143,18 @@ export function roots() {
  */
 export function writablePrefix(folder) {
   if (may.swap(folder)) return folder;
-  const candidates = [...prefixes('write', 'cas'), ...(site?.write ?? [])];
+  const candidates = [...prefixes('write', 'cas'), ...(limits.site?.write ?? [])];
   return candidates.find((prefix) => covers(folder, prefix) && may.swap(prefix));
 }
 
 export function account() {
-  if (scopes.includes('admin') && !token) return null;
-  if (!token) return button('Sign in', () => signIn());
+  if (!token)
+    return acceptsTokens && !scopes.includes('admin') && button('Sign in', () => signIn());
   const signOut = () => {
     sessionStorage.clear();
+    [token, scopes] = [null, []];
+    // With a draft, the browser lets the user refuse the reload. They are signed out all the same.
+    signIn();
     location.reload();
   };
   return button('Sign out', signOut, { title: `Signed in as ${claimsOf(token).sub}` });
@@ -147,6 +167,8 @@ export function account() {
 export function signIn(reason) {
   signingIn ??= new Promise((resolve) => {
     const place = part('#sign-in');
+    for (const dialog of document.querySelectorAll('dialog')) dialog.close('');
+    if (isClosed(reason)) return void showClosedPort(place);
     show(
       place,
       signInForm(reason, (accepted) => {
@@ -155,10 +177,12 @@ export function signIn(reason) {
         sessionStorage.setItem('token', accepted);
         if (!hasSameRights) return location.reload();
         place.replaceChildren();
+        document.title = title;
         signingIn = null;
         resolve();
       }),
     );
+    const { title } = document;
     document.title = 'Sign in · kvs';
     place.querySelector('input')?.focus();
   });

@@ -1,9 +1,13 @@
 // The Sites view: a list of all sites, or one of them.
 
-import { asProblem, getJson, poll } from './api.js';
-import { button, empty, h, loading, notice, renewer, show, table } from './dom.js';
+import { getJson } from './api.js';
+import { button, empty, h, renewer, show, table } from './dom.js';
 import { count, name, number, sentence } from './format.js';
-import { describe, newSitePane, siteHref, sitePane, worstFirst } from './site.js';
+import { siteHref } from './links.js';
+import { live } from './live.js';
+import { remember, rowsIn } from './place.js';
+import { NEW_SITE_HREF, byUrgency, describe, doubtNotice, newSitePane, sitePane } from './site.js';
+import { vouched } from './status.js';
 
 /** The list of 1,000 sites is about 400 kB. */
 const POLL_MS = 4000;
@@ -21,14 +25,13 @@ const GROUPS = {
 const COLUMNS = {
   Site: (site) => [
     h('a', { href: siteHref(site.name) }, name(site.name)),
-    site.health === 'failing' && h('p', { class: 'trouble' }, sentence(site.problems[0])),
+    // The advice after the semicolon is on the site's own page, with what its commands need.
+    site.problems.length > 0 &&
+      h('p', { class: 'trouble' }, sentence(site.problems[0].split('; ')[0])),
   ],
   ...describe,
 };
-/** Puts shop-9 before shop-10. */
-const order = new Intl.Collator('en', { numeric: true });
-
-/** @typedef {{text: string, group: string, rows: number}} Wanted */
+const ORDER = byUrgency(['unknown', 'away', 'connected', 'never']);
 
 /**
  * Returns a function that takes the view to a URL.
@@ -38,8 +41,6 @@ const order = new Intl.Collator('en', { numeric: true });
  */
 export function sitesView(place, signal) {
   const renew = renewer(signal);
-  // The search survives a visit to one of its results.
-  const wanted = { text: '', group: 'All', rows: PAGE_ROWS };
   return ({ path, query }) => {
     const paneSignal = renew();
     const pane = h('section', { class: 'stack', tabindex: -1 });
@@ -47,17 +48,28 @@ export function sitesView(place, signal) {
     pane.focus({ preventScroll: true });
     if (path) sitePane(pane, path, paneSignal);
     else if (query.has('new')) newSitePane(pane);
-    else listPane(pane, wanted, paneSignal);
+    else listPane(pane, query, paneSignal);
   };
 }
 
-/** @param {Element} place @param {Wanted} wanted @param {AbortSignal} signal */
-function listPane(place, wanted, signal) {
+/** @param {Element} place @param {URLSearchParams} query @param {AbortSignal} signal */
+function listPane(place, query, signal) {
+  const wanted = {
+    text: query.get('filter') ?? '',
+    group: Object.keys(GROUPS).find((group) => group === query.get('show')) ?? 'All',
+    rows: rowsIn(query, PAGE_ROWS),
+  };
   /** @type {Api.Site[]} */
   let sites;
-  /** @param {Partial<Wanted>} change */
+  /** @param {Partial<typeof wanted>} change */
   const choose = (change) => {
     Object.assign(wanted, { rows: PAGE_ROWS }, change);
+    const { text, group, rows } = wanted;
+    remember({
+      filter: text,
+      show: group === 'All' ? '' : group,
+      rows: rows > PAGE_ROWS ? rows : '',
+    });
     if (sites) render();
   };
   const search = h('input', {
@@ -70,16 +82,16 @@ function listPane(place, wanted, signal) {
   });
   const groups = h('div', { class: 'choices', role: 'group', 'aria-label': 'Show' });
   const tools = h('div', { class: 'heading', hidden: true }, groups, search);
-  const list = h('div', { class: 'stack' }, loading());
+  const [slot, list] = [h('div', {}), h('div', { class: 'stack' })];
   show(
     place,
     h(
       'div',
       { class: 'heading' },
       h('h1', {}, 'Sites'),
-      h('a', { class: 'button primary', href: '#/sites?new' }, 'Add a site'),
+      h('a', { class: 'button primary', href: NEW_SITE_HREF }, 'Add a site'),
     ),
-    h('div', { class: 'card stack' }, tools, list),
+    h('div', { class: 'card stack' }, tools, slot, list),
   );
 
   function render() {
@@ -101,6 +113,7 @@ function listPane(place, wanted, signal) {
     const chosen = found.filter(GROUPS[wanted.group]);
     show(
       list,
+      doubtNotice(sites),
       chosen.length > 0 ? table(COLUMNS, chosen.slice(0, wanted.rows)) : empty('No site matches'),
       chosen.length > wanted.rows &&
         h(
@@ -116,18 +129,11 @@ function listPane(place, wanted, signal) {
     );
   }
 
-  poll(POLL_MS, signal, async () => {
-    try {
-      ({ sites } = await getJson('/sites', signal));
-    } catch (error) {
-      const { code, message } = asProblem(error);
-      // Once there is a list, it stays, and the banner explains why it may be out of date.
-      if (!sites) show(list, notice(code === 'feature_disabled' ? 'plain' : 'bad', message));
-      throw error;
-    }
-    sites.sort((a, b) => worstFirst(a, b) || order.compare(a.name, b.name));
+  const load = async () => {
+    sites = (await getJson('/sites', signal)).sites.map(vouched).sort(ORDER);
     render();
-  });
+  };
+  live(signal, load, { everyMs: POLL_MS, slot });
 }
 
 /** @param {string} text @returns {(site: Api.Site) => boolean} */

@@ -1,8 +1,9 @@
 // What every view knows about the node: its health, its cluster, and whether it has lost writes.
 
-import { asProblem, getJson, path, poll } from './api.js';
+import { asProblem, getJson, path, request } from './api.js';
 import { setNodeTime } from './format.js';
-import { may, roots, setSite } from './session.js';
+import { live } from './live.js';
+import { currentToken, may, roots, setLimits } from './session.js';
 
 const POLL_MS = 2000;
 const RECHECK_MS = 30_000;
@@ -18,7 +19,7 @@ class Status extends EventTarget {
   hasLostWrites = false;
 }
 
-/** Dispatches `change` after each poll. */
+/** Dispatches `change` after each poll, and `limits` when the node allows other writes than before. */
 export const status = new Status();
 
 /** @param {Partial<Status>} news */
@@ -28,46 +29,53 @@ export function announce(news) {
 
 /** Resolves after the first check, because a site offers other views and actions than a member. */
 export async function followStatus() {
+  const { signal } = new AbortController();
   await new Promise((resolve) => {
-    poll(POLL_MS, null, () =>
-      check()
-        .catch(() => announce({ isConnected: false }))
-        .then(resolve),
-    );
+    live(signal, () => check().finally(() => resolve(null)), { everyMs: POLL_MS, restMaxMs: 0 });
   });
   let checkedAt = 0;
-  poll(POLL_MS, null, async () => {
+  const checkLostWrites = async () => {
     // A report includes its values, so don't fetch the same one over and over.
     if (status.hasLostWrites && Date.now() < checkedAt + RECHECK_MS) return;
-    checkedAt = Date.now();
     const pages = await Promise.all(
-      roots().map((root) => getJson(path('superseded', root, { limit: 1 }))),
+      roots().map((root) => getJson(path('superseded', root, { limit: 1 }), signal)),
     );
+    checkedAt = Date.now();
     announce({ hasLostWrites: pages.some(({ items }) => items.length > 0) });
-  });
+  };
+  live(signal, checkLostWrites, { everyMs: POLL_MS });
 }
 
 async function check() {
-  /** @type {Api.Unready | undefined} */
-  let refusal;
-  /** @param {unknown} error */
-  const onError = (error) => {
+  // With a signal, a refusal for too many requests is not tried again in silence.
+  const options = { silenceMs: SILENCE_MS, signal: new AbortController().signal };
+  /** @param {string} target */
+  const get = async (target) => (await request(target, options)).json();
+  /** @param {unknown} error @returns {{unready?: Api.Unready}} */
+  const asUnready = (error) => {
     const { code, message } = asProblem(error);
-    if (code === 'unreachable') throw error;
-    if (code !== 'rate_limited') refusal ??= { code, detail: message };
-    return null;
+    if (['unreachable', 'rate_limited'].includes(code)) throw error;
+    return { unready: { code, detail: message } };
   };
-  const silence = AbortSignal.timeout(SILENCE_MS);
-  const [health, cluster] = await Promise.all([
-    getJson('/health/readable', silence).catch(onError),
-    may.seeCluster() && getJson('/cluster', silence).catch(onError),
-  ]);
-  if (cluster) {
-    status.cluster = cluster;
-    setSite(cluster.site);
-    setNodeTime(cluster.node.fingerprint_at);
+  try {
+    /** @type {[{unready?: Api.Unready}, Api.Cluster | false]} */
+    const [{ unready }, cluster] = await Promise.all([
+      get('/health/readable').catch(asUnready),
+      may.seeCluster() && get('/cluster'),
+    ]);
+    if (cluster) {
+      const { site, node } = cluster;
+      status.cluster = cluster;
+      setNodeTime(node.fingerprint_at);
+      const scope = site && { read: site.read, write: site.write };
+      if (setLimits({ site: scope, isReadOnly: node.mode === 'read_only' }))
+        status.dispatchEvent(new Event('limits'));
+    }
+    announce({ isConnected: true, unready });
+  } catch (error) {
+    announce({ isConnected: asProblem(error).code !== 'unreachable' });
+    throw error;
   }
-  announce({ isConnected: true, unready: health?.unready ?? refusal });
 }
 
 /** Whether this node has other members or a hub, and reaches none of them. */
@@ -77,6 +85,21 @@ export function isCutOff() {
   if (site) return !site.connected;
   const peers = members.filter(({ id }) => id !== node.id);
   return peers.length > 0 && !peers.some(({ connected, state }) => connected && state === 'alive');
+}
+
+/** The members that may be running without this node knowing what happens there. */
+export const silentMembers = () =>
+  status.cluster?.members.filter(({ state }) => state === 'down' || state === 'suspect') ?? [];
+
+/**
+ * Gives a site the state `unknown` if it may be connected to a member that this one does not reach.
+ * @param {Api.Site} site
+ * @returns {Api.Site}
+ */
+export function vouched(site) {
+  const isHere = site.state === 'connected' && site.hub === status.cluster?.node.name;
+  if (isHere || !(isCutOff() || silentMembers().some(({ name }) => name === site.hub))) return site;
+  return { ...site, state: 'unknown', health: site.health === 'good' ? 'unknown' : site.health };
 }
 
 /**
@@ -125,6 +148,9 @@ export function nodeName(id) {
 /** Whether the node itself serves HTTPS. The page's own scheme may be a proxy's. */
 export const servesHttps = () =>
   Boolean(status.cluster?.node.certificates.some(({ door }) => door === 'http'));
+
+/** What a command needs to ask this node. */
+export const connection = () => ({ needsToken: Boolean(currentToken()), needsCa: servesHttps() });
 
 /**
  * Returns the base URL of a member, assuming that all members use the same scheme.

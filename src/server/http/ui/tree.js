@@ -1,10 +1,11 @@
 // The tree of keys. It only loads the first children of the open folders, so its cost does not
 // depend on the size of the store. The keyboard follows the tree pattern of WAI-ARIA.
 
-import { PAGE_ITEMS_MAX, hasKey, listFolder, reloader } from './api.js';
-import { badge, empty, h, loading, notice, show } from './dom.js';
+import { PAGE_ITEMS_MAX, hasKey, listFolder } from './api.js';
+import { badge, empty, h, show } from './dom.js';
 import { name } from './format.js';
 import { keyHref } from './links.js';
+import { live } from './live.js';
 import { covers } from './session.js';
 import { status } from './status.js';
 
@@ -16,7 +17,8 @@ const FIRST_CHILDREN = 200;
  * @property {number} wanted How many children to load.
  * @property {number} asked Counts the calls of `reload`.
  * @property {number} loaded What `asked` was when `children` were requested.
- * @property {() => void} reload
+ * @property {(when?: 'now') => void} reload
+ * @property {AbortController} closer
  */
 
 export class Tree {
@@ -32,7 +34,8 @@ export class Tree {
   #rows = new Map();
   #selected = '';
   #signal;
-  #state = h('div', {}, loading());
+  #slot = h('div', {});
+  #state = h('div', {});
   #list = h('div', {
     role: 'tree',
     'aria-label': 'Keys',
@@ -43,7 +46,7 @@ export class Tree {
   constructor(root, signal) {
     this.root = root;
     this.#signal = signal;
-    this.element = h('div', {}, this.#state, this.#list);
+    this.element = h('div', {}, this.#slot, this.#state, this.#list);
     this.#open(root);
     // No watch tells when a write has been sent.
     const recheck = () => {
@@ -93,17 +96,19 @@ export class Tree {
     if (this.#folders.has(prefix)) return;
     /** @type {Folder} */
     const folder = {
-      wanted: FIRST_CHILDREN,
+      wanted: Number(sessionStorage.getItem(`children:${prefix}`) ?? FIRST_CHILDREN),
       asked: 0,
       loaded: 0,
-      reload: () => {
+      reload: (when) => {
         folder.asked++;
-        reload();
+        reload(when);
       },
+      closer: new AbortController(),
     };
+    const signal = AbortSignal.any([this.#signal, folder.closer.signal]);
     const load = async () => {
       const { asked } = folder;
-      folder.children = await this.#children(prefix, folder.wanted);
+      folder.children = await this.#children(prefix, folder.wanted, signal);
       folder.loaded = asked;
       const isEmpty = this.#folders.get(this.root)?.children?.length === 0;
       show(
@@ -113,19 +118,16 @@ export class Tree {
       );
       this.#render();
     };
-    const reload = reloader(this.#signal, load, (error) => {
-      // The banner explains why a list is not being updated.
-      if (!folder.children) show(this.#state, notice('bad', error.message));
-    });
+    const reload = live(signal, load, { slot: prefix === this.root ? this.#slot : undefined });
     this.#folders.set(prefix, folder);
     folder.reload();
   }
 
-  /** @param {string} prefix @param {number} wanted */
-  async #children(prefix, wanted) {
-    const { children, hasMore } = await listFolder(prefix, wanted, this.#signal);
+  /** @param {string} prefix @param {number} wanted @param {AbortSignal} signal */
+  async #children(prefix, wanted, signal) {
+    const { children, hasMore } = await listFolder(prefix, wanted, signal);
     // A token for a prefix also covers the key of that name, which no folder on screen contains.
-    if (prefix && prefix === this.root && (await hasKey(prefix, this.#signal)))
+    if (prefix && prefix === this.root && (await hasKey(prefix, signal)))
       children.unshift({ id: prefix, label: prefix });
     if (hasMore) children.push({ id: `${prefix}//`, label: 'Show more' });
     return children;
@@ -213,8 +215,10 @@ export class Tree {
     if (!this.#folders.has(prefix)) {
       this.#open(prefix);
     } else {
-      for (const open of this.#folders.keys()) {
-        if (covers(prefix, open)) this.#folders.delete(open);
+      for (const [open, { closer }] of this.#folders) {
+        if (!covers(prefix, open)) continue;
+        closer.abort();
+        this.#folders.delete(open);
       }
     }
     this.#render();
@@ -227,7 +231,9 @@ export class Tree {
     const folder = isMore(id) && this.#folders.get(id.slice(0, -2));
     if (folder && folder.children) {
       folder.wanted = folder.children.length + PAGE_ITEMS_MAX - 1;
-      folder.reload();
+      // The URL has no room for every open folder.
+      sessionStorage.setItem(`children:${id.slice(0, -2)}`, String(folder.wanted));
+      folder.reload('now');
     }
   }
 

@@ -76,6 +76,7 @@ declare namespace Api {
     /** The JSON that each route returns for a GET. */
     interface Routes {
         cluster: Cluster;
+        diff: { at: string; items: DiffItem[]; next?: string };
         health: { unready?: Unready };
         history: { revisions: Revision[] };
         ls: {
@@ -110,6 +111,7 @@ declare namespace Api {
     }
     type Envelope = Write & { key: string };
     type Revision = Write & { outcome: string; unsent?: boolean };
+    type DiffItem = { key: string; then: Envelope | null; now: Envelope | null; unknown?: boolean };
     type ScanPage = { items: Envelope[]; next?: string };
     type LostPage = { items: LostWrite[]; next: string; truncated: boolean };
     type Unready = { code: string; detail: string };
@@ -179,6 +181,8 @@ declare namespace Api {
         certificates: Certificate[];
         /** Only if the node requires tokens, and the caller has the admin or metrics scope. */
         tokens?: { keys: string[]; expiring: ExpiringToken[] };
+        /** Only for a request that has the anonymous permissions instead of a token. */
+        anonymous?: { scope: string; accepts_tokens: boolean };
         mode: 'normal' | 'read_only';
         storage: { used_bytes: number | null; free_bytes: number | null; writable: boolean };
     }
@@ -216,16 +220,19 @@ declare namespace Api {
 
     interface SiteSettings extends Scope {
         hubs: string[];
-        default_hubs?: boolean;
-        quota_bytes?: number;
-        public_key?: string;
+        quota_bytes: number;
     }
 
     interface Site extends SiteSettings {
         id: string;
         name: string;
-        state: 'connected' | 'away' | 'never';
-        quota_bytes: number;
+        version: string;
+        public_key: string;
+        default_hubs: boolean;
+        /** The page sets `unknown` if this member cannot tell. */
+        state: 'connected' | 'away' | 'never' | 'unknown';
+        unsent: number | null;
+        complete_until: string | null;
         used_bytes: number;
         dead_bytes: number;
         history_bytes: number;

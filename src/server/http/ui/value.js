@@ -168,7 +168,7 @@ function jsonError(text) {
 }
 
 /**
- * Chooses the content type for `key`, whose content has had `type` so far.
+ * Chooses the content type for a new `key`, whose content has had `type` so far.
  * @param {string} key
  * @param {string} type
  */

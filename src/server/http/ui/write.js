@@ -107,12 +107,17 @@ export const jsonBody = (fields) => ({
  * Reports that a write to a key or folder is `done`, and warns if only this node has it.
  * @param {string} key
  * @param {string} done
+ * @param {Content} [link]
  */
-export function reportWrite(key, done) {
+export function reportWrite(key, done, link) {
   if (isStrong(key)) return toast(done);
   if (isCutOff())
-    return toast(`${done} This node is cut off, so the change has not been sent yet.`, 'warn');
-  toast(done);
+    return toast(
+      `${done} This node is cut off, so the change has not been sent yet.`,
+      'warn',
+      link,
+    );
+  toast(done, 'good', link);
   const settled = new AbortController();
   setTimeout(() => settled.abort(), NOTICING_MS);
   const recheck = () => {

@@ -1,0 +1,193 @@
+// The form with a site's settings. They are saved like a key whose value is a JSON object.
+
+import { getJson, path } from './api.js';
+import { drafting, draftAt, dropDraft } from './drafts.js';
+import { button, field, focus, h, notice, show, toast, whileBusy } from './dom.js';
+import { siteHref } from './links.js';
+import { swap } from './swap.js';
+import { newValue, textOf } from './value.js';
+import { jsonBody, write } from './write.js';
+
+const MIB = 1 << 20;
+/** @type {Api.SiteSettings} */
+export const DEFAULTS = { read: [], write: [], hubs: [], quota_bytes: 256 * MIB };
+
+/**
+ * @param {string} siteName
+ * @param {string | null} expected
+ * @param {Partial<Api.SiteSettings> & {public_key?: string}} settings
+ * @returns {Promise<(Api.Site & {join_prefix: string}) | null>} `null` if it has another version.
+ */
+export async function putSite(siteName, expected, settings) {
+  const target = path('sites', siteName);
+  const response = await write({ method: 'PUT', target, expected, ...jsonBody(settings) });
+  return response && response.json();
+}
+
+/** @param {Api.SiteSettings} settings */
+const asValue = ({ read, write, hubs, quota_bytes }) =>
+  newValue(JSON.stringify({ read, write, hubs, quota_bytes }), '');
+
+/** @param {Value | null} value @returns {Api.SiteSettings} */
+const fromValue = (value) => JSON.parse((value && textOf(value)) ?? '{}');
+
+/** @param {Api.Site} site @returns {Versioned} */
+const settingsOf = (site) => ({
+  ...asValue({ ...site, hubs: site.default_hubs ? [] : site.hubs }),
+  uuid: site.version,
+});
+
+/**
+ * Shows the form. Returns a function to call with the latest state of the site.
+ * @param {Element} place
+ * @param {Api.Site} latest
+ */
+export function settingsEditor(place, latest) {
+  const href = siteHref(latest.name);
+  const news = h('div', { role: 'status' });
+  /** @type {Versioned} */
+  let seen;
+
+  /** @type {import('./swap.js').Subject} */
+  const subject = {
+    noun: 'site',
+    name: latest.name,
+    read: async () => settingsOf((latest = await getJson(path('sites', latest.name)))),
+    async write(expected, value) {
+      // Only what was edited is sent, because members merge concurrent changes setting by setting.
+      const old = new Map(Object.entries(fromValue(expected)));
+      const edited = Object.entries(fromValue(value)).filter(
+        ([name, setting]) => JSON.stringify(setting) !== JSON.stringify(old.get(name)),
+      );
+      const saved = await putSite(latest.name, expected?.uuid ?? null, Object.fromEntries(edited));
+      latest = saved ?? latest;
+      return Boolean(saved);
+    },
+  };
+
+  /** @param {Api.SiteSettings} settings */
+  async function save(settings) {
+    if (!(await swap(subject, seen, asValue(settings)))) return;
+    toast('Saved. A site that is away gets the change when it connects.');
+    startAgain();
+  }
+
+  function startAgain() {
+    dropDraft(href);
+    open();
+    focus(place.querySelector('button.primary'));
+  }
+
+  function open() {
+    seen = draftAt(href)?.seen ?? settingsOf(latest);
+    const form = settingsForm([h('h2', {}, 'Settings'), news], fromValue(seen), 'Save', save);
+    place.replaceChildren(form);
+    const mark = drafting(href, form, { label: latest.name, seen, onDiscard: startAgain });
+    if (mark) news.before(mark);
+    onLatest(latest);
+  }
+
+  /** @param {Api.Site} site */
+  function onLatest(site) {
+    latest = site;
+    show(
+      news,
+      site.version !== seen.uuid &&
+        h(
+          'div',
+          { class: 'notice warn heading' },
+          h(
+            'p',
+            {},
+            'This site has changed, so this form is out of date. When you save, you will see both and can choose.',
+          ),
+          button('Start again from the current settings', startAgain),
+        ),
+    );
+  }
+
+  open();
+  return onLatest;
+}
+
+/** @param {string} text */
+const lines = (text) =>
+  text
+    .split('\n')
+    .map((line) => line.trim())
+    .filter(Boolean);
+
+/**
+ * @param {Content} top
+ * @param {Api.SiteSettings} settings
+ * @param {string} verb
+ * @param {(settings: Api.SiteSettings) => Promise<void>} send
+ */
+export function settingsForm(top, settings, verb, send) {
+  /** @param {'read' | 'write' | 'hubs'} name */
+  const area = (name) =>
+    h(
+      'textarea',
+      { name, rows: 3, spellcheck: 'false', autocapitalize: 'none' },
+      // A blank line must not grant everything, so the empty prefix is spelled `/`.
+      settings[name].map((entry) => entry || '/').join('\n'),
+    );
+  /** @param {HTMLTextAreaElement} control @param {string[]} old */
+  const list = (control, old) =>
+    // Reading an untouched list back would change a prefix that begins or ends with a space.
+    control.value === control.defaultValue
+      ? old
+      : lines(control.value).map((line) => (line === '/' ? '' : line));
+  const [read, write, hubs] = [area('read'), area('write'), area('hubs')];
+  const quota = h('input', {
+    name: 'quota',
+    type: 'number',
+    min: 0,
+    step: 'any',
+    required: true,
+    value: settings.quota_bytes / MIB,
+  });
+  const problem = h('div', { role: 'alert' });
+  const submit = h('button', { class: 'primary' }, verb);
+  const save = () => {
+    show(problem);
+    return send({
+      read: list(read, settings.read),
+      write: list(write, settings.write),
+      hubs: list(hubs, settings.hubs),
+      quota_bytes: Math.round(Number(quota.value) * MIB),
+    });
+  };
+  /** @param {Event} event */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    whileBusy(submit, save).catch((error) => show(problem, notice('bad', error.message)));
+  };
+  return h(
+    'form',
+    { class: 'card stack', onsubmit },
+    top,
+    h(
+      'div',
+      { class: 'pair' },
+      field('Read only', read, 'One prefix per line, such as config. A single / means all keys.'),
+      field(
+        'Read and write',
+        write,
+        'Such as shops/7. Anyone who steals the site can change these keys.',
+      ),
+      field(
+        'Hubs',
+        hubs,
+        'One HOST[:PORT] or https:// URL per line. Leave it empty to use the members’ own addresses.',
+      ),
+      field(
+        'Quota in MiB',
+        quota,
+        'The limit on the live values that the site has written. History does not count, and deleted keys have room of their own.',
+      ),
+    ),
+    problem,
+    h('div', { class: 'actions' }, submit),
+  );
+}
