@@ -104,7 +104,7 @@ async fn after_a_partition_every_member_lists_the_lost_writes() {
     assert_eq!(reports(&a).await, lost);
 
     // They outlast their member.
-    on(&a, &["leave", "n1"]).expect(0);
+    a.client.post_json("/cluster/leave", &json!({ "name": "n1" })).await.expect(200);
     assert_eq!(reports(&b).await["small"]["lost_by"], "n1");
 }
 
