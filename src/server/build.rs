@@ -13,7 +13,7 @@ fn main() {
     // Builds without git, such as container builds, can pass the commit in.
     let given = Some(variable("KVS_COMMIT")).filter(|commit| !commit.is_empty());
     let commit = given.or_else(|| if is_optimised { git_revision() } else { None });
-    let build = commit.map(|commit| format!("+{commit}")).unwrap_or_default();
+    let build = commit.map_or_default(|commit| format!("+{commit}"));
     println!("cargo::rustc-env=KVS_VERSION={}{build}", variable("CARGO_PKG_VERSION"));
 }
 

@@ -142,7 +142,7 @@ pub(crate) fn revision(revision: &kvs_store::Revision, form: ContentForm) -> Rev
     };
     let (content_type, value) = (kind.map(|(it, _)| it), kind.zip(revision.body.as_ref()));
     let (data, text, data_base64) =
-        value.map(|(kind, body)| content_fields(kind, body, form)).unwrap_or_default();
+        value.map_or_default(|(kind, body)| content_fields(kind, body, form));
     RevisionBody {
         uuid: header.version.uuid,
         timestamp: header.version.timestamp,

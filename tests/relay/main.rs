@@ -4,8 +4,8 @@
 //! the same ones on 127.0.0.1, where this program listens. FILE lists the nodes on one side of the
 //! cut, such as `1,2`. Once that is in force, it is copied to `FILE.applied`.
 
-#![expect(clippy::expect_used, reason = "local.sh checks the arguments and the ports")]
-#![expect(
+#![allow(clippy::expect_used, reason = "local.sh checks the arguments and the ports")]
+#![allow(
     clippy::disallowed_methods,
     clippy::indexing_slicing,
     reason = "the relay is shared with the tests"

@@ -7,7 +7,7 @@
 //! The one exception is a retired variant. A unit variant with the name `Reserved` and its position,
 //! such as `Reserved1`, takes its place, so that the later variants keep their numbers.
 
-#![expect(clippy::expect_used, reason = "only tests use this crate")]
+#![allow(clippy::expect_used, reason = "only tests use this crate")]
 
 use std::any::type_name;
 use std::collections::BTreeSet;

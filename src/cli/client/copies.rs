@@ -61,7 +61,7 @@ impl Client {
         let CopiesOption { copies: Some(min), copies_wait } = self.copies else {
             return Ok((body, Ok(())));
         };
-        let wait = copies_wait.map(duration::format).unwrap_or_default();
+        let wait = copies_wait.map_or_default(duration::format);
         let path = format!("/copies?min={min}&wait={wait}");
         let request = NodeRequest::for_this_node(Method::GET, &path).header(KVS_SEEN, &seen);
         let timeout = RESPONSE_TIMEOUT + copies_wait.unwrap_or_default();

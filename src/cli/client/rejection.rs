@@ -92,7 +92,7 @@ fn describe_problem(
     // Advice may follow, and someone else has chosen the value.
     let value = current.preview(CURRENT_CHARS_MAX).replace('`', r"\u{60}");
     let why = detail.strip_prefix(WRONG_FORM).or((detail == TIED_TIMESTAMP).then_some(detail));
-    let why = why.map(|why| format!("; {why}")).unwrap_or_default();
+    let why = why.map_or_default(|why| format!("; {why}"));
     format!(
         "{summary}: the value is {quote}{value}{quote} (uuid={uuid} timestamp={timestamp}){why}"
     )

@@ -306,9 +306,8 @@ pub(crate) async fn members(client: &Client, out: &mut Output<'_>) -> Result {
 }
 
 fn member_row(cluster: &Cluster, member: &MemberBody, wide: bool) -> Vec<String> {
-    let age = stale_for(cluster, member)
-        .map(|age| format!(", {} ago", format_duration(age)))
-        .unwrap_or_default();
+    let age =
+        stale_for(cluster, member).map_or_default(|age| format!(", {} ago", format_duration(age)));
     let is_local = member.id == cluster.node.member.id;
     let data = match &member.fingerprint {
         _ if is_local => "(this node)".to_owned(),
@@ -345,7 +344,7 @@ pub(crate) async fn sync(client: &Client, out: &mut Output<'_>) -> Result {
     if !out.is_json() {
         // The sync has already happened, so fall back to IDs if the names cannot be fetched.
         let cluster = client.get("/cluster").await.and_then(|body| client.parse::<Cluster>(&body));
-        let (members, site) = cluster.map(|it| (it.members, it.site)).unwrap_or_default();
+        let (members, site) = cluster.map_or_default(|it| (it.members, it.site));
         let hub = site.map(|site| or_dash(site.hub));
         let wide = out.is_wide();
         let numbers = &["ROUNDS", "SENT", "RECEIVED", "RECORDS SENT", "RECORDS RECEIVED", "TIME"];

@@ -122,7 +122,7 @@ pub(crate) fn export_dir(
     if backup.as_ref().is_some_and(|backup| backup.unconfirmed) {
         notice(&format!("warning: {}", BackupBody::UNCONFIRMED));
     }
-    for file in backup.map(|backup| backup.damaged_logs(dir)).unwrap_or_default() {
+    for file in backup.map_or_default(|backup| backup.damaged_logs(dir)) {
         problems
             .push(format!("{} is damaged, so values may be missing or outdated", file.display()));
     }

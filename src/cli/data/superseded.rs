@@ -398,10 +398,10 @@ async fn print_report(
         let size = or_dash(write.size.map(format_size));
         vec![which.to_owned(), by, write.uuid.to_string(), time, size, write.preview(chars_max)]
     };
-    let bare = |which, value: &str| [which, "-", "-", "-", "-", value].map(str::to_owned).to_vec();
+    let note = |which, value: &str| [which, "-", "-", "-", "-", value].map(str::to_owned).to_vec();
     let mut rows = vec![match &report.base {
         Some(Some(base)) => row("base", base, "-".to_owned()),
-        _ => bare("base", &describe_base(report, chars_max)),
+        _ => note("base", &describe_base(report, chars_max)),
     }];
     rows.push(row("lost", &report.lost, writer(&report.lost, report.lost_by.as_deref())));
     let winner = report.winner.as_ref();
@@ -414,13 +414,13 @@ async fn print_report(
             format!(" --expect-uuid {}", current.uuid)
         }
         None => {
-            rows.push(bare("now", "(no value)"));
+            rows.push(note("now", "(no value)"));
             " --expect-absent".to_owned()
         }
     };
     let merged = merge(client, report, current.as_ref()).await;
     if let Ok((bytes, _)) = &merged {
-        rows.push(bare("merged", &preview(Some(bytes), false, chars_max)));
+        rows.push(note("merged", &preview(Some(bytes), false, chars_max)));
     }
     let grid = Grid::new(&["WHICH", "BY", "UUID", "TIME", "SIZE", "VALUE"]);
     out.table(&mut grid.right_align(&["SIZE"]).shorten_ids(&["UUID"]), &rows)?;

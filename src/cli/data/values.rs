@@ -163,7 +163,7 @@ pub(crate) async fn put(client: &Client, args: Put, out: &mut Output<'_>) -> Res
     let client = &client.with_copies(args.copies, args.key.is_strong(), args.retry.uuid).await?;
     let (content_type, warning) =
         value.choose_type(args.types, client, &args.key, args.if_absent, &args.retry).await?;
-    let path = key_path("kv", &args.key) + &args.life.ttl.map(TtlOption::query).unwrap_or_default();
+    let path = key_path("kv", &args.key) + &args.life.ttl.map_or_default(TtlOption::query);
     let mut request = NodeRequest::write_key(Method::PUT, &args.wait.append_to(path), &args.key)
         .header(CONTENT_TYPE, content_type.as_str());
     if args.if_absent {
@@ -243,7 +243,7 @@ pub(crate) async fn patch(client: &Client, args: PatchArgs, out: &mut Output<'_>
     let client = &client.with_copies(args.copies, args.key.is_strong(), args.retry.uuid).await?;
     let is_list = patch.trim_ascii_start().starts_with(b"[");
     let form = if is_list { "json-patch" } else { "merge-patch" };
-    let at = key_path("kv", &args.key) + &args.ttl.map(TtlOption::query).unwrap_or_default();
+    let at = key_path("kv", &args.key) + &args.ttl.map_or_default(TtlOption::query);
     let request = NodeRequest::write_key(Method::PATCH, &at, &args.key);
     let counters = incremented_paths(&patch);
     let request = request.header(CONTENT_TYPE, format!("application/{form}+json")).body(patch);

@@ -335,8 +335,7 @@ fn print_rollout(prefix: &Prefix, rollout: &Rollout, out: &mut Output<'_>) -> Re
             ""
         };
         let contact = last_contact_at.as_ref().filter(|_| state == "away" || state == "last_ran");
-        let contact =
-            contact.map(|at| format!(" (last seen {}{doubt})", when(at))).unwrap_or_default();
+        let contact = contact.map_or_default(|at| format!(" (last seen {}{doubt})", when(at)));
         format!("{name:<width$}  {}{contact}", reason.as_deref().unwrap_or_default())
     };
     let mut groups = vec![("drift", rollout.drift.iter().map(describe).collect::<Vec<_>>())];

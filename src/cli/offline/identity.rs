@@ -163,7 +163,7 @@ fn write_node(dir: &Path, name: &str, hosts: &[String], force: bool) -> Result<[
 /// Returns the hosts in an existing certificate, so that renewing it does not break HTTPS clients.
 pub(crate) fn hosts_in(cert_pem: &str) -> Vec<String> {
     let before = certificate::describe(cert_pem);
-    before.map(|before| [before.names, before.addresses].concat()).unwrap_or_default()
+    before.map_or_default(|before| [before.names, before.addresses].concat())
 }
 
 fn print_certificate(file: &Path, out: &mut Output<'_>) -> Result {

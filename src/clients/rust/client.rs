@@ -358,7 +358,7 @@ impl Client {
             None => "&consistency=local",
         };
         let path = prefix_path("scan", &prefix) + "?values=true&exact=true" + consistency;
-        let path = path + &options.at.map(at_query).unwrap_or_default();
+        let path = path + &options.at.map_or_default(at_query);
         let first = options.after_key.map(|key| format!("&after_key={}", query_value(key)));
         let (mut entries, mut next) = (BTreeMap::new(), Some(first.unwrap_or_default()));
         let seen = self.nodes.seen.under(&prefix);

@@ -111,13 +111,13 @@ impl Error {
     /// With [`Code::PastUnknown`], up to 100 keys whose history is too short.
     #[must_use]
     pub fn keys(&self) -> Vec<Key> {
-        self.problem().map(|it| it.keys).unwrap_or_default()
+        self.problem().map_or_default(|it| it.keys)
     }
 
     /// With [`Code::MergeConflict`], up to 100 JSON pointers to what both sides have changed.
     #[must_use]
     pub fn fields(&self) -> Vec<String> {
-        self.problem().map(|it| it.fields).unwrap_or_default()
+        self.problem().map_or_default(|it| it.fields)
     }
 
     pub(crate) fn invalid(why: impl fmt::Display) -> Self {

@@ -106,7 +106,7 @@ impl LogReader {
     fn poll(&self) -> Request {
         let ConsumeOptions { gap_wait, limit, .. } = self.options;
         // A waiting poll that fails has used up its time for retries, so the first one never waits.
-        let wait = Some(POLL_WAIT).filter(|_| self.outlasts_outages);
+        let wait = self.outlasts_outages.then_some(POLL_WAIT);
         let query = [
             // The command line prints text as text.
             Some(format!("exact={}", !self.nodes.is_interactive())),

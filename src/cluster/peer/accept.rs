@@ -137,7 +137,7 @@ pub(super) fn is_crypto(code: TransportErrorCode) -> bool {
 }
 
 fn certified_names(connection: &Connection) -> Vec<String> {
-    peer_chain(connection).first().map(|der| certificate::dns_names(der)).unwrap_or_default()
+    peer_chain(connection).first().map_or_default(|der| certificate::dns_names(der))
 }
 
 /// Exchanges proofs of the cluster secret and then hellos. The peer goes first each time.

@@ -308,7 +308,7 @@ pub(super) fn client_config(
 /// Returns the peer's verified certificate chain, leaf first. Empty until the handshake completes.
 pub(super) fn peer_chain(connection: &Connection) -> Vec<CertificateDer<'static>> {
     let identity = connection.peer_identity().and_then(|any| any.downcast().ok());
-    identity.map(|chain| *chain).unwrap_or_default()
+    identity.map_or_default(|chain| *chain)
 }
 
 /// Raises the stream and window limits once the peer is authenticated.
@@ -374,7 +374,7 @@ pub fn check_files(settings: &config::PeerConfig, name: &str, clock: &Clock) -> 
         let material = Material { authorities, chain, key };
         found.take(files.own.certified_key(&material.chain, &material.key));
         if let Some(own) = material.chain.first() {
-            let end = certificate::validity(own).map(|(_, end)| end.rfc3339()).unwrap_or_default();
+            let end = certificate::validity(own).map_or_default(|(_, end)| end.rfc3339());
             let verified = files.verify(&material, own, clock.now());
             found.take(verified.map_err(|e| files.explain(e, &end)));
         }

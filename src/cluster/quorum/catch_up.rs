@@ -269,7 +269,7 @@ impl QuorumShared {
             None => self.store.votes().accepted(register).await?,
             staged => staged,
         };
-        let rows = known.map(|state| state.rows).unwrap_or_default();
+        let rows = known.map_or_default(|state| state.rows);
         let (request, rows) =
             self.store.blocking(move |_| (DiffRequest::new(config, register, &rows), rows)).await;
         let mut stream = link.open(StreamKind::CatchUp).await?;

@@ -107,7 +107,8 @@ async fn offer_writes(
     headers.retain(|(_, header)| is_whole || !header.is_in_txn());
     // Without its successor, a replaced write would look deleted.
     let replaced = writes().filter_map(|write| write.replaced.filter(|_| is_whole)).collect();
-    Ok(Some(send_offer(shared, connection, headers, replaced).await?).filter(|_| is_whole))
+    let answer = send_offer(shared, connection, headers, replaced).await?;
+    Ok(is_whole.then_some(answer))
 }
 
 fn read_headers(

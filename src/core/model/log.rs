@@ -98,7 +98,7 @@ impl<'a> EntryId<'a> {
     /// Fails if the folder is longer than [`FOLDER_BYTES_MAX`].
     pub fn key(&self, random: u64) -> Result<Key, KeyError> {
         let Self { writer, place, follows } = self;
-        let follows = follows.map(|it| format!("-{it}")).unwrap_or_default();
+        let follows = follows.map_or_default(|it| format!("-{it}"));
         Key::parse(&format!("{writer}{place}{follows}-{:012x}", random >> 16))
     }
 }
@@ -269,7 +269,7 @@ mod tests {
         old.advance(&id(1, 1, None), Timestamp::ZERO);
         for run in 1..100 {
             cursor.merge(&old);
-            let first = id(run, 1, Some((run - 1, 1)).filter(|_| run > 1));
+            let first = id(run, 1, (run > 1).then_some((run - 1, 1)));
             assert_eq!(cursor.advance(&first, Timestamp::saturating(run)).gaps, []);
             assert!(cursor.0.len() <= RUNS_MAX);
         }

@@ -338,12 +338,12 @@ fn describe_der(der: &[u8]) -> Result<Description, CertificateError> {
 
 /// Returns the subject, or an empty string if the certificate is malformed.
 pub fn subject(der: &[u8]) -> String {
-    parse(der).map(|certificate| certificate.subject().to_string()).unwrap_or_default()
+    parse(der).map_or_default(|certificate| certificate.subject().to_string())
 }
 
 /// Returns the DNS names, or an empty list if the certificate is malformed.
 pub fn dns_names(der: &[u8]) -> Vec<String> {
-    parse(der).map(|c| alternative_names(&c).0).unwrap_or_default()
+    parse(der).map_or_default(|c| alternative_names(&c).0)
 }
 
 /// Whether `names` contains `name`, ignoring ASCII case (RFC 4343). Wildcards never match.

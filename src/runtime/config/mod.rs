@@ -271,7 +271,7 @@ pub enum ConfigError {
 
 impl ConfigError {
     fn unknown(key: &str, source: &str, advice: Option<String>) -> Self {
-        let advice = advice.map(|it| format!("; {it}")).unwrap_or_default();
+        let advice = advice.map_or_default(|it| format!("; {it}"));
         let hint = "`kvs config default` lists all keys";
         Self::Invalid(format!("unknown key `{key}` in {source}{advice} ({hint})"))
     }
@@ -337,7 +337,7 @@ impl Config {
         sets: &[(String, String)],
     ) -> Result<LoadedConfig, ConfigError> {
         let text = file.map(load::read).transpose()?;
-        let source = file.map(|f| f.display().to_string()).unwrap_or_default();
+        let source = file.map_or_default(|f| f.display().to_string());
         load::load_unchecked(text.as_deref().map(|text| (text, source.as_str())), env, sets)
     }
 

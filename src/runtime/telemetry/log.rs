@@ -160,7 +160,7 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     let text = payload.downcast_ref::<&str>().copied();
     let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
     let text = text.unwrap_or("no message");
-    let location = panic.location().map(ToString::to_string).unwrap_or_default();
+    let location = panic.location().map_or_default(ToString::to_string);
     let thread = std::thread::current();
     let thread = thread.name().unwrap_or_default();
     let backtrace = std::backtrace::Backtrace::capture();

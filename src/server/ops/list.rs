@@ -133,7 +133,7 @@ impl<'a> Lists<'a> {
                 Ok(listed_children(&listed.entries, prefix, after, limit))
             }
             PageSource::Quorum => {
-                let from = after.map(ChildPlace::end).unwrap_or_default();
+                let from = after.map_or_default(ChildPlace::end);
                 let naming = |key: &Key| {
                     let name =
                         || prefix.directory(key).map_or(key.to_string(), |dir| format!("{dir}/"));
@@ -497,7 +497,7 @@ fn listed_children(
     after: Option<&ChildPlace>,
     limit: usize,
 ) -> Page<ChildEntry, ChildPlace> {
-    let from = after.map(ChildPlace::end).unwrap_or_default();
+    let from = after.map_or_default(ChildPlace::end);
     let mut items = Vec::new();
     for (key, entry) in listed.iter().filter(|(key, _)| key.as_bytes() >= from.as_slice()) {
         items.push(match prefix.directory(key) {

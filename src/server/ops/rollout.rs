@@ -55,7 +55,7 @@ impl RolloutReader<'_> {
         caller.check_read_prefix(&prefix)?;
         ops.check_serving()?;
         let hub = ops.node.hub.as_ref().filter(|_| !with_keys);
-        let mut sites = hub.map(Hub::records).unwrap_or_default();
+        let mut sites = hub.map_or_default(Hub::records);
         sites.retain(|it| it.scope.prefixes().any(|own| covers(own, prefix.as_str())));
         let scope = Scope::Below(prefix.clone());
         let items = ops.store().count(scope.clone()).await?.min(KEYS_MAX) + sites.len();
@@ -102,7 +102,7 @@ impl RolloutReader<'_> {
     pub(crate) async fn followed_prefixes(self) -> Result<Vec<String>, Error> {
         self.caller.check_token()?;
         self.ops.check_serving()?;
-        let records = self.ops.node.hub.as_ref().map(Hub::records).unwrap_or_default();
+        let records = self.ops.node.hub.as_ref().map_or_default(Hub::records);
         let caller = self.caller.clone();
         let followers = self.ops.store().blocking(move |store| {
             let mut followers = BTreeMap::<String, usize>::new();

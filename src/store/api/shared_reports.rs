@@ -131,11 +131,11 @@ impl SharedReports {
                 rest.start = site.reports().start;
             }
         }
-        let sites: Vec<_> = self.folders.keys().copied().filter(Option::is_some).collect();
+        let sites: Vec<_> = self.folders.keys().copied().flatten().collect();
         for site in &sites {
             self.update_folder(
                 store,
-                *site,
+                Some(*site),
                 (REPORTS_MAX / sites.len()).clamp(1, SITE_REPORTS_MAX),
             )?;
         }

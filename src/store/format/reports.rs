@@ -30,7 +30,7 @@ pub(crate) fn base_key(number: u64) -> Vec<u8> {
 }
 
 pub(crate) fn decode_base(raw: Option<&[u8]>) -> Base {
-    raw.and_then(|raw| wire::decode(raw).ok()).map(if_intact).unwrap_or_default()
+    raw.and_then(|raw| wire::decode(raw).ok()).map_or_default(if_intact)
 }
 
 /// The stored form of `Superseded`.

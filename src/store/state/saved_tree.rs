@@ -185,7 +185,7 @@ impl SpanChanges {
             let records = stored.iter().map(|(all, ..)| all.count).sum();
             added.insert(start.into(), Span { end, records });
         }
-        saved.cursor = leaves.next().map(|(start, _)| start.into()).unwrap_or_default();
+        saved.cursor = leaves.next().map_or_default(|(start, _)| start.into());
     }
 
     /// Deletes the spans around the changed records, including any that this batch saved.

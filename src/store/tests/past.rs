@@ -198,8 +198,8 @@ async fn each_read_of_the_past_is_exact_or_refused() {
         println!("seed {seed}");
         let random = &mut StdRng::seed_from_u64(seed);
         // A lone node also drops its tombstones early.
-        let (nodes, dead_bytes_max) = [(3, u64::MAX), (2, u64::MAX), (1, 0)][seed as usize % 3];
-        let mut world = World::new(seed, nodes, dead_bytes_max);
+        let nodes = 3 - seed % 3;
+        let mut world = World::new(seed, nodes, if nodes == 1 { 0 } else { u64::MAX });
         for _ in 0..100 {
             world.step(random).await;
             let span = [10, 60, 600][random.random_range(0..3)] * SECOND;

@@ -202,9 +202,9 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
         let lost = write_header(&node.store, put("large", &[7; 10_000])).await;
         merge(&node.store, "large", winner(&lost, Some(b"won"))).await;
         let page = reports(&node.store).await;
-        let [.., earlier, last] = &page.items[..] else { panic!("{page:?}") };
-        assert_eq!((earlier.key.as_str(), last.key.as_str()), ("key/29", "large"));
-        assert!(earlier.lost.body.is_some() && last.lost.body.is_none());
+        let [.., earlier, newest] = &page.items[..] else { panic!("{page:?}") };
+        assert_eq!((earlier.key.as_str(), newest.key.as_str()), ("key/29", "large"));
+        assert!(earlier.lost.body.is_some() && newest.lost.body.is_none());
         node.store.check_invariants(true);
         node.close();
     }

@@ -102,7 +102,7 @@ impl<'b, 'a> Acceptor<'b, 'a> {
     }
 
     pub(crate) fn drop_vote(&mut self, register: Register) -> Result<(), StorageError> {
-        for (name, _) in self.accepted(register)?.map(|state| state.rows).unwrap_or_default() {
+        for (name, _) in self.accepted(register)?.map_or_default(|state| state.rows) {
             self.overlay.delete(Family::Meta, row_name(register, &name).as_bytes());
         }
         self.overlay.delete(Family::Meta, vote_name(register).as_bytes());

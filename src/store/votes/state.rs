@@ -83,7 +83,7 @@ fn dedup_name(voter: NodeId) -> String {
 
 /// `key` is `None` for a transaction.
 fn uuid_name(uuid: Uuid, key: Option<&Key>) -> String {
-    let hash = blake3::hash(key.map(Key::as_bytes).unwrap_or_default());
+    let hash = blake3::hash(key.map_or_default(Key::as_bytes));
     format!("{UUID}{}{:.8}", uuid.simple(), hash.to_hex().as_str())
 }
 

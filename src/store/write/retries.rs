@@ -188,6 +188,6 @@ fn recall(
     id: &RequestId,
     key: Option<&Key>,
 ) -> Result<Option<([u8; 32], Remembered)>, StorageError> {
-    let at = request_key(id.uuid, key.map(Key::as_bytes).unwrap_or_default());
+    let at = request_key(id.uuid, key.map_or_default(Key::as_bytes));
     overlay.get(Family::Requests, &at)?.map(|raw| decode(&raw)).transpose()
 }

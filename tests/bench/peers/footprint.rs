@@ -2,9 +2,10 @@
 //!
 //! Each document is written once, and then read on every node. The sizes are sums over the nodes.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
+
+use walkdir::os::unix::MetadataExt as _;
 
 use futures_util::future::join_all;
 

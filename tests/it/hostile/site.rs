@@ -292,7 +292,7 @@ async fn a_thief_who_takes_all_he_can_keeps_no_other_site_from_syncing() {
     }
     let mut flood = JoinSet::new();
     flood.spawn(async move {
-        for round in 0_u64.. {
+        for round in 0..u64::MAX {
             let offers = (0..200).map(|at| thief.write(&format!("shops/1/{round}/{at}"), "1"));
             let offers = offers.collect();
             thief.push(offers).await;

@@ -189,7 +189,7 @@ fn play(seed: u64) -> usize {
                     let (api, min) = (api.clone(), rng.random_range(2..=most));
                     let pause = *pick(rng, &[0, 0, 2, 8]) * SECOND;
                     clients.spawn(async move {
-                        let written = write(&api, key, Some(value).filter(|_| kind != 4)).await?;
+                        let written = write(&api, key, (kind != 4).then_some(value)).await?;
                         sleep(pause).await;
                         let copies = count(&api, &written, min).await?;
                         Some((written, copies))

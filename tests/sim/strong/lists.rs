@@ -69,7 +69,7 @@ async fn write(
     client: usize,
     mut rng: StdRng,
 ) {
-    for number in 0.. {
+    for number in 0..u32::MAX {
         let name = format!("strong/a/{client}-{number}");
         let create = || put(&name, 1, Lifetime::Unbounded);
         for _ in 0..*pick(&mut rng, &[1, 1, 3]) {

@@ -48,7 +48,7 @@ pub(super) fn status(situation: &Situation, keys: &Keys) -> Vec<Step> {
             }
         };
         let host = Host::new(node, facts, keys);
-        let mut notes = host.objection(situation, keys).map(Objection::lines).unwrap_or_default();
+        let mut notes = host.objection(situation, keys).map_or_default(Objection::lines);
         // The option only has an effect on a command that changes the host.
         for note in &mut notes {
             *note = note.replace("add --overwrite", "run: deploy/cluster.sh up --overwrite");

@@ -354,7 +354,7 @@ async fn store(
         }
         Mismatch::Lifetime(_) | Mismatch::Value => {}
     }
-    let path = key_path("kv", &record.key) + &ttl.map(TtlOption::query).unwrap_or_default();
+    let path = key_path("kv", &record.key) + &ttl.map_or_default(TtlOption::query);
     // The uuids of a large import would make the node forget those of other clients.
     let mut request = NodeRequest::write_key(Method::PUT, &path, &record.key)
         .needs_uuid(record.key.is_strong())

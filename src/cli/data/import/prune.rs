@@ -77,7 +77,9 @@ pub(super) async fn plan(
     }
     let (to, again) = mpsc::channel(events.len().max(1));
     // There is room for all of them.
-    events.into_iter().for_each(|event| drop(to.try_send(event)));
+    for event in events {
+        let _ = to.try_send(event);
+    }
     *found = again;
     if records.values().all(|record| record.life.remaining(clock).is_err()) {
         // The import reports that it has nothing to do.

@@ -44,8 +44,7 @@ impl InputPosition {
     pub(super) fn stopped_error(&self, stored: u64, cause: CliError) -> CliError {
         let name = &self.name;
         let stored = count(stored, "record");
-        let resume =
-            self.line.map(|line| format!("; to resume, add --from {line}")).unwrap_or_default();
+        let resume = self.line.map_or_default(|line| format!("; to resume, add --from {line}"));
         cause.context(|cause| format!("import stopped at {name}, {stored} stored: {cause}{resume}"))
     }
 }
@@ -75,7 +74,7 @@ pub(super) fn spawn_reader(args: &Import) -> Result<mpsc::Receiver<SourceEvent>>
     let needs_end = args.prune.is_some();
     match open(&from)? {
         Some(input) => std::thread::spawn(move || {
-            read_lines(input, &from, &prefix, first_line, needs_end, &to)
+            read_lines(input, &from, &prefix, first_line, needs_end, &to);
         }),
         None if first_line > 1 => {
             return Err(CliError::usage("--from cannot be used when importing a directory"));

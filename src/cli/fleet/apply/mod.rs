@@ -174,7 +174,7 @@ impl Plan {
     ) -> Result<Self> {
         let old_head = read_head(client, prefix).await?;
         check_overlap(client, prefix, &stored.keys).await?;
-        let private = old_head.as_ref().map(|it| private_keys(&stored, it)).unwrap_or_default();
+        let private = old_head.as_ref().map_or_default(|it| private_keys(&stored, it));
         let is_sound = stored.drift.is_empty() && !stored.keys.iter().any(|key| key.expires);
         // Followers ignore a site's manifest, so that is replaced even if it lists the same files.
         let is_same = old_head.is_some_and(|StoredHead { head: old, is_from_site, .. }| {

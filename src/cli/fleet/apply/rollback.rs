@@ -108,8 +108,8 @@ async fn read_files(
 ) -> Result<(String, BTreeMap<Key, Wanted>)> {
     let when = if at.is_some() { "at that time" } else { "now" };
     let refuse = |why: &str| refusal(prefix, &format!("{when}, {why}"));
-    let past = at.map(|at| format!("&at={}", at.rfc3339())).unwrap_or_default();
-    let path = format!("{}?values=true&exact=true{past}", prefix_path("scan", prefix));
+    let time = at.map_or_default(|at| format!("&at={}", at.rfc3339()));
+    let path = format!("{}?values=true&exact=true{time}", prefix_path("scan", prefix));
     let (mut values, mut bytes, mut is_from_site) = (BTreeMap::new(), 0, false);
     read_pages(client, &path, |page| {
         for found in page.parse::<Envelope<'_>>(client)? {

@@ -90,7 +90,7 @@ impl SiteView {
 
 /// Says what is wrong with the site of this `name`, and what to do about it.
 pub fn describe_fault(name: &str, fault: &SiteFault, complete_until: Option<Timestamp>) -> String {
-    let report = fault.report().map(shell_argument).unwrap_or_default();
+    let report = fault.report().map_or_default(shell_argument);
     match fault {
         SiteFault::DiskFailing => {
             "its disk is failing or not responding; check the device and the site's log".to_owned()

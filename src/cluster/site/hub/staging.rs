@@ -70,7 +70,7 @@ impl Stagings {
         now: Instant,
     ) -> Option<(Option<Dot>, Progress)> {
         let old = self.units.lock().remove(&place);
-        let (mut records, mut value) = old.map(|old| (old.records, old.value)).unwrap_or_default();
+        let (mut records, mut value) = old.map_or_default(|old| (old.records, old.value));
         records.retain(|_, it| covered.contains(it.offer.header.dot));
         let mut kept: usize = records.values().map(Staged::size).sum();
         // A record that has been overwritten takes room until its successor arrives.
@@ -144,7 +144,7 @@ impl Stagings {
         now: Instant,
     ) {
         self.grow(place, now, |staging| {
-            let mut value = Some(std::mem::take(&mut staging.value)).filter(|_| has_chunks);
+            let mut value = has_chunks.then_some(std::mem::take(&mut staging.value));
             for mut offer in offers {
                 if let Some(value) = value.take() {
                     offer.body = value.finish(&offer.header);

@@ -299,7 +299,7 @@ impl<'a> Search<'a> {
             _ => self.pause_max(PAUSE_MAX),
         };
         let mut refusals = self.refusals.lock();
-        let mut backoff = refusals.get(hub).map(|it| it.backoff).unwrap_or_default();
+        let mut backoff = refusals.get(hub).map_or_default(|it| it.backoff);
         let pause = backoff.next(PAUSE_MIN, pause_max);
         let refusal = Refusal {
             backoff,

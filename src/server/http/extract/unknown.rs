@@ -71,7 +71,7 @@ pub(super) fn unknown_field(name: &str, known: &[&str]) -> Error {
 /// Returns an explanation to put after the name of a field, or nothing.
 pub(super) fn field_hint(field: &str) -> String {
     let note = NOTES.iter().find(|(name, _)| *name == field);
-    note.map(|(_, note)| format!(" ({note})")).unwrap_or_default()
+    note.map_or_default(|(_, note)| format!(" ({note})"))
 }
 
 fn nearest<'a>(plain: &str, known: &[&'a str]) -> Option<&'a str> {

@@ -249,7 +249,7 @@ impl Body for TrackedRequest {
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
+        self.body.as_ref().map_or_default(Body::size_hint)
     }
 }
 

@@ -254,7 +254,7 @@ impl<'a> Plan<'a> {
             (Verb::CheckSession(_, session), Some(_))
                 if !(is_holder(session) || (holder.is_none() && session.is_empty())) =>
             {
-                let current = holder.map(String::from).unwrap_or_default();
+                let current = holder.map_or_default(String::from);
                 return conflict(format!(
                     "failed session check for key {name}, current session {current:?} != {:?}",
                     shown(session)

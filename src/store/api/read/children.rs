@@ -67,7 +67,7 @@ impl Store {
         after: Option<&ChildPlace>,
         limit: usize,
     ) -> Result<Page<ChildEntry, ChildPlace>, StorageError> {
-        let from = after.map(ChildPlace::end).unwrap_or_default().max(prefix.first());
+        let from = after.map_or_default(ChildPlace::end).max(prefix.first());
         let prefix = prefix.clone();
         self.blocking(move |store| store.children_now(&prefix, &from, limit)).await
     }

@@ -76,7 +76,7 @@ fn damaged_logs(dir: &Path) -> Vec<(PathBuf, Vec<usize>)> {
     let mut damaged = Vec::new();
     for log in logs.chain(manifests.map(|file| file.path())) {
         // What we cannot read, RocksDB cannot read either, and it reports that.
-        let offsets = File::open(&log).map(recyclable_types).unwrap_or_default();
+        let offsets = File::open(&log).map_or_default(recyclable_types);
         if !offsets.is_empty() {
             damaged.push((log, offsets));
         }

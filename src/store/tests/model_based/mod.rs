@@ -715,7 +715,7 @@ fn compare_families(store: &Store, model: &Model) -> Result<(), String> {
 
 /// The on-disk size of a remembered request.
 fn cost(store: &Store, uuid: Uuid, key: Option<&Key>) -> u64 {
-    let at = crate::format::requests::request_key(uuid, key.map(Key::as_bytes).unwrap_or_default());
+    let at = crate::format::requests::request_key(uuid, key.map_or_default(Key::as_bytes));
     let value = store.shared.engine.get(Family::Requests, &at).unwrap();
     let value = value.expect("remembered requests are on disk");
     (2 * at.len() + 9 + value.len()) as u64

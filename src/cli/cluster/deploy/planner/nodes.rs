@@ -228,7 +228,7 @@ impl<'a> Planner<'a> {
         self.change_hosts(|host, keys| {
             let mut call = host.with_release(situation, Action::Start, "start");
             call.changes.extend(host.files_to_update(keys.secret_file()));
-            Some(call).filter(|_| !host.facts.is_active)
+            (!host.facts.is_active).then_some(call)
         });
         let needs_update = |host: &Host<'_>| {
             let Facts { is_active, program, .. } = &host.facts;

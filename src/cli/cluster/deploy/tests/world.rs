@@ -51,7 +51,7 @@ impl Machine {
     }
 
     fn cas(&self) -> Vec<String> {
-        self.facts.files.get("ca.pem").map(|pem| issuers(pem)).unwrap_or_default()
+        self.facts.files.get("ca.pem").map_or_default(|pem| issuers(pem))
     }
 
     pub(super) fn accepts(&self, other: &Self) -> bool {

@@ -155,7 +155,7 @@ impl RateLimiter {
     /// Finds the client's slot or claims a free one.
     fn slot(&self, client: u64, now: u64) -> Option<&RateSlot> {
         let bucket = usize::try_from(client % (SLOTS / SLOTS_PER_BUCKET) as u64).ok()?;
-        let bucket = self.slots.chunks_exact(SLOTS_PER_BUCKET).nth(bucket)?;
+        let bucket = self.slots.as_chunks::<SLOTS_PER_BUCKET>().0.get(bucket)?;
         let is_owned = |slot: &&RateSlot| slot.client.load(SeqCst) == client;
         let claim = |slot: &&RateSlot| {
             let other = slot.client.load(SeqCst);
