@@ -266,7 +266,9 @@ class Scene:
 def test_every_view_catches_up_or_says_that_it_is_stale(browser, faults, seed):
     print(f"KVS_PAGE_SEED={seed}")
     rng = random.Random(seed)
-    with Cluster("near", "far", settings=DETECTING_FAILURES) as cluster, ExitStack() as tabs:
+    # With a shorter history, the list of changed keys would also have those whose past is unknown.
+    settings = {**DETECTING_FAILURES, "revision_history_depth": 100}
+    with Cluster("near", "far", settings=settings) as cluster, ExitStack() as tabs:
         scene = Scene(cluster, rng)
         for address in scene.views():
             scene.pages.append(tabs.enter_context(tab(browser)))

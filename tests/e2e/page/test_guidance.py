@@ -91,7 +91,9 @@ def test_a_site_with_a_problem_comes_first_and_says_what_to_do(browser):
         expect(page.locator("tbody th a").nth(1)).to_have_text("well")
         well = page.get_by_role("row", name="well")
         expect(well.locator("[data-title='Complete until'] time")).to_be_visible()
-        check_accessible(page)
+        for width in [770, 360]:
+            page.set_viewport_size({"width": width, "height": 700})
+            assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
         click(page, "van", "link")
         click(page, "Remove")

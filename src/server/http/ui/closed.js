@@ -30,7 +30,7 @@ export function showClosedPort(place) {
       ),
       h('h2', {}, 'With tokens'),
       command(
-        'kvs token key --file keys/ops.key &&\nmkdir -p token-keys && cp keys/ops.pub.pem token-keys/ &&\nexport KVS_AUTH__KEYS_DIR="$PWD/token-keys"',
+        'kvs token key --file keys/ops.key &&\nmkdir -p token-keys &&\ncp keys/ops.pub.pem token-keys/ &&\nexport KVS_AUTH__KEYS_DIR="$PWD/token-keys"',
       ),
       h('h2', {}, 'Without tokens, on a machine of your own'),
       h('p', {}, 'Anyone who can reach the port can then read and change everything.'),

@@ -48,7 +48,8 @@ export function drafting(href, form, { label, seen, onDiscard }) {
   form.addEventListener('input', () => {
     const edited = controls.filter((it) => it.value !== it.defaultValue);
     const fields = edited.map((it) => [it.name, ('files' in it && it.files) || it.value]);
-    keepDraft(href, { label, seen, form, fields: Object.fromEntries(fields) });
+    if (fields.length === 0) drafts.delete(href);
+    else keepDraft(href, { label, seen, form, fields: Object.fromEntries(fields) });
   });
   const draft = drafts.get(href);
   if (!draft) return null;

@@ -153,7 +153,10 @@ export function pastPane(place, folder, query, signal) {
       Action: (item) =>
         !item.unknown &&
         mayRestore(item.key) &&
-        button('Restore', () => restoreKey(item, at), { 'aria-label': `Restore ${item.key}` }),
+        button(
+          [item.then ? 'Restore' : 'Delete', h('span', { class: 'unseen' }, ' ', name(item.key))],
+          () => restoreKey(item, at),
+        ),
     };
     /** @param {string} text @param {boolean} isNarrow */
     const choice = (text, isNarrow) =>

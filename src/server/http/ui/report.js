@@ -110,7 +110,7 @@ export class Report {
             'The site is not allowed to write this key, and could have made this up. You can only dismiss this report.',
           )
         : [
-            !isWinner && notice('plain', 'The key has changed again since this conflict.'),
+            !isWinner && notice('plain', 'The write that won is not the key’s current value here.'),
             !mayRestore &&
               notice(
                 'plain',

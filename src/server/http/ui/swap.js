@@ -158,7 +158,7 @@ export async function restore(key, seen, value) {
             '.',
           )),
     ],
-    yes: 'Restore it',
+    yes: value ? 'Restore it' : 'Delete it',
   });
   return Boolean(isAgreed) && swap(keySubject(key), seen, value, remainingTtl(value));
 }
