@@ -10,7 +10,7 @@ use std::time::Duration;
 use uuid::Uuid;
 
 use super::list::ITEMS_MAX;
-use super::shared::access::Caller;
+use super::shared::access::{Caller, names_version};
 use super::shared::commit::Resolve;
 use super::shared::error::Error;
 use super::shared::memory::{self, CONTENT_FACTOR, ITEM_BYTES_MAX, Reserved, SHOWN_BYTES_MAX};
@@ -18,7 +18,7 @@ use super::{Intent, Ops, WriteOptions};
 use kvs_client::api::code::Code;
 use kvs_cluster::site::Hub;
 use kvs_core::model::site::SiteNumber;
-use kvs_core::model::{Condition, Dot, Key, NodeId, Prefix};
+use kvs_core::model::{Dot, Key, NodeId, Prefix};
 use kvs_store::feed::FeedPosition;
 use kvs_store::{
     BASE_BYTES_MAX, Causal, Dismissal, Reporter, Resolution, SharedReports, StorageError, Store,
@@ -176,7 +176,7 @@ impl<'a> LostWrites<'a> {
         let key = write.key.clone();
         self.ops.admit(caller, Intent::Write(&key, &[]))?;
         self.ops.check_write(caller, &write, &mut options)?;
-        if write.conditions.iter().any(Condition::needs_body) {
+        if !write.conditions.iter().all(names_version) {
             return Err(Error::bad("expect the `uuid` of the current version, or `absent`"));
         }
         let (verified, unverified): (Vec<_>, Vec<_>) =

@@ -100,10 +100,14 @@ impl World {
         std::iter::successors(made(dot), move |write| made(write.before)).map(|it| &it.record)
     }
 
-    fn value_at(&self, node: usize, at: &'static str, time: Timestamp) -> Option<Bytes> {
+    fn record_at(&self, node: usize, at: &'static str, time: Timestamp) -> Option<Record> {
         let mut line = self.line(self.last.get(&(node, at)).copied());
         let then = line.find(|record| record.header.version.timestamp <= time)?;
-        then.header.is_live(time).then(|| then.body.clone())
+        then.header.is_live(time).then(|| then.clone())
+    }
+
+    fn value_at(&self, node: usize, at: &'static str, time: Timestamp) -> Option<Bytes> {
+        self.record_at(node, at, time).map(|record| record.body)
     }
 
     async fn check_past(&self, node: usize, time: Timestamp, tally: &mut Tally) {
@@ -114,7 +118,9 @@ impl World {
             let expected = self.value_at(node, at, time);
             match past.get(&key(at), true).await {
                 Ok(found) => {
-                    assert_eq!(found.map(|it| it.body.unwrap()), expected, "{at} at {time:?}");
+                    let found =
+                        found.map(|it| Record { header: it.header, body: it.body.unwrap() });
+                    assert_eq!(found, self.record_at(node, at, time), "{at} at {time:?}");
                     tally.exact += 1;
                     tally.earlier += u64::from(expected != self.value_at(node, at, now));
                 }

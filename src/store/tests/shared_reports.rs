@@ -77,12 +77,16 @@ async fn another_member_resolves_a_conflict_of_eight_edits_on_each_side() {
     let uuid = report.lost.header.version.uuid;
     let resolve = |expected| {
         let reports = Dismissal { key: key("a"), uuid, includes_own: true, places: Vec::new() };
-        other.reports().resolve(reports, expecting(put("a", b"merged"), Expected::Uuid(expected)))
+        let write = expecting(put("a", b"merged"), Expected::Uuid(expected));
+        let uuid = Some(Uuid::from_u128(expected.as_u128() ^ 1));
+        other.reports().resolve(reports, Write { uuid, ..write })
     };
     assert!(matches!(resolve(uuid).await, Err(WriteError::PreconditionFailed { .. })));
     assert_eq!(of_others(other).len(), 1);
     let current = header_of(other, "a").version.uuid;
-    assert_eq!(resolve(current).await.unwrap(), Resolution::Written(header_of(other, "a").dot));
+    for _retry in 0..2 {
+        assert_eq!(resolve(current).await.unwrap(), Resolution::Written(header_of(other, "a").dot));
+    }
     assert_eq!(resolve(header_of(other, "a").version.uuid).await.unwrap(), Resolution::NoReport);
     send_all(other, loser).await;
     assert_eq!((own(loser), of_others(other)), (Vec::new(), Vec::new()));

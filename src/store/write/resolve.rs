@@ -4,13 +4,13 @@ use std::ops::ControlFlow;
 
 use uuid::Uuid;
 
-use super::client;
 use super::decide::{Evaluation, InspectionLimit};
+use super::{client, retries};
 use crate::batch::WriteBatch;
 use crate::engine::StorageError;
 use crate::format::lost::{decode_record, member_stem, parse_key};
 use crate::format::records::visit_headers;
-use crate::types::{Change, Lifetime, RequestId, Write, WriteError};
+use crate::types::{Change, Lifetime, RequestId, RetryCheck, Write, WriteError};
 use kvs_core::model::{Dot, Key};
 
 /// Names the reports of one lost write.
@@ -111,7 +111,12 @@ pub(crate) fn resolve(
 ) -> Result<Resolution, WriteError> {
     let found = find(batch, reports)?;
     if found.numbers.is_empty() && found.places.is_empty() {
-        return Ok(Resolution::NoReport);
+        return Ok(match retries::check_retry(batch, id, Some(&write.key), [&write.change])? {
+            RetryCheck::Retry(first) => {
+                Resolution::Written(retries::replay_write(batch, first, &write.key)?.dot)
+            }
+            RetryCheck::New => Resolution::NoReport,
+        });
     }
     for place in &found.places {
         if !has_winner(batch, place, &write.key)? {

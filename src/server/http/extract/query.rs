@@ -230,7 +230,8 @@ impl<'de> Deserializer<'de> for Query<'_> {
             let Some(name) = known.iter().find(|known| **known == name) else {
                 return Err(unknown_field(&name, known));
             };
-            if value.is_empty() && pair.ends_with('=') {
+            // An empty `at`, such as from an unset variable, must not pass the present for the past.
+            if value.is_empty() && pair.ends_with('=') && *name != "at" {
                 continue;
             }
             if given.iter().any(|other| other.name == *name) {

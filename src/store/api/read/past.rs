@@ -93,7 +93,7 @@ impl Past<'_> {
         let (prefix, mut after) = (prefix.clone(), after.cloned());
         self.run(move |past| {
             loop {
-                let was_live = |it: &Stored| it.written_at() > past.at || it.is_live(past.at);
+                let was_live = |it: &Stored| past.precedes(it) || it.is_live(past.at);
                 let records = past.records(&prefix, after.as_ref(), limit, was_live)?;
                 let mut page = PageBuilder::new(records.next, content_bytes_max);
                 for (key, current) in records.items {
@@ -214,6 +214,10 @@ impl Reader<'_> {
         Ok(stored.max(now.minus(shared.settings.tombstones_kept)))
     }
 
+    fn precedes(self, version: &Stored) -> bool {
+        self.at < version.header.version.timestamp
+    }
+
     /// The answer for a key of which nothing is left from that time.
     fn absent(self) -> Result<Then, StorageError> {
         let horizon = self.horizon()?;
@@ -255,7 +259,7 @@ impl Reader<'_> {
     fn check(self, prefix: &Prefix, after: Option<&Key>) -> Result<(), PastError> {
         let (mut after, mut keys, mut earliest) = (after.cloned(), Vec::new(), self.at);
         loop {
-            let has_changed = |it: &Stored| it.written_at() > self.at;
+            let has_changed = |it: &Stored| self.precedes(it);
             let page = self.records(prefix, after.as_ref(), CHECKED_MAX, has_changed)?;
             for (key, current) in page.items {
                 if let Err(known_since) = self.version(&key, current)? {
@@ -280,8 +284,12 @@ impl Reader<'_> {
         let read = |number| history::revision(&*self.shared.engine, key, ring, number).transpose();
         let mut earlier = ring.numbers().rev().map_while(read);
         let mut version = current;
-        while version.written_at() > self.at {
-            let since = version.written_at();
+        while self.precedes(&version) {
+            let (since, written_at) = (version.header.version.timestamp, version.written_at());
+            if written_at <= self.at {
+                // The bytes were the same, but a touch has overwritten their version and expiry.
+                return Ok(Err(since));
+            }
             let (header, is_first) = (&version.header, version.revisions.next == 0);
             let parent = if version.touched.is_none() && header.parent.is_some() {
                 let is_parent = |it: &Stored| Some(it.header.version.uuid) == header.parent;
@@ -296,15 +304,16 @@ impl Reader<'_> {
                 // Otherwise its writer had no record of the key, but this node may know better.
                 let was_absent = match &before {
                     None => is_first && self.shared.settings.history_depth > 0,
-                    Some(it) => !is_touched && it.written_at() <= self.at && !it.is_live(self.at),
+                    Some(it) => !is_touched && !self.precedes(it) && !it.is_live(self.at),
                 };
                 if was_absent {
-                    return Ok(self.absent()?.map_err(|horizon| horizon.min(since)));
+                    let known_since = |horizon| if horizon < written_at { horizon } else { since };
+                    return Ok(self.absent()?.map_err(known_since));
                 }
                 before.filter(|_| is_touched)
             };
             // A clock that was corrected can leave a version with an earlier date than its parent.
-            match parent.filter(|parent| parent.header.version.timestamp <= since) {
+            match parent.filter(|parent| parent.header.version.timestamp <= written_at) {
                 Some(parent) => version = parent,
                 None => return Ok(Err(since)),
             }

@@ -180,7 +180,7 @@ fn right_to_write(is_swap: bool) -> Right {
 }
 
 /// Whether the condition requires a specific version or an absent key.
-fn names_version(condition: &Condition) -> bool {
+pub(in crate::ops) fn names_version(condition: &Condition) -> bool {
     match condition {
         Condition::Expect(expected) => matches!(
             expected,

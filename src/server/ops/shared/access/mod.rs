@@ -30,6 +30,7 @@ pub(in crate::ops) use bounds::{Bounds, ForwardedRequest};
 pub(crate) use caller::{Caller, ClientConnection};
 use expiring::ExpiringTokens;
 pub(in crate::ops) use in_flight::WritesInFlight;
+pub(in crate::ops) use key_checks::names_version;
 pub use keys::{PublicKeys, SigningKey};
 use rates::ClientRates;
 pub(in crate::ops) use reserved::RESERVED;
