@@ -632,19 +632,26 @@ impl<'a> Follower<'a> {
                     }
                 });
         }
+        // After a rollback that has failed too, nobody knows what runs.
+        let keeps_earlier =
+            error.is_some() && self.versions.is_confirmed() && self.versions.current().is_some();
         for ((layer, manifest), context) in self.layers.iter_mut().zip(manifests).zip(contexts) {
+            let in_use = layer.in_use.as_ref().and_then(|it| it.label.as_deref());
             let report = FollowerReport {
                 manifest: manifest.uuid,
                 label: label(manifest),
                 follower: self.versions.id(),
                 error: error.map(|why| context + why),
+                still_runs: in_use
+                    .filter(|_| keeps_earlier)
+                    .map(|it| abbreviate(it, NAME_CHARS_MAX)),
                 has_heartbeat: !self.args.once,
                 ..FollowerReport::default()
             };
             // The output of a retry often differs only in its times, which are not worth sending.
             let gist = |it: &FollowerReport| {
                 let first_line = it.error.as_ref().and_then(|why| why.lines().next());
-                (it.manifest, first_line.map(str::to_owned))
+                (it.manifest, first_line.map(str::to_owned), it.still_runs.clone())
             };
             if layer.report.as_ref().is_none_or(|earlier| gist(earlier) != gist(&report)) {
                 // A log that is full or closed must not stop the updates.

@@ -90,25 +90,32 @@ pub(super) struct InUse {
     applied_at: String,
     /// Empty if it is not known.
     hash: String,
+    pub label: Option<String>,
 }
 
-/// Describes the applies that are in use, with a line `TIME HASH PREFIX` for each layer.
+/// Describes the applies that are in use, with a line `TIME HASH PREFIX` for each layer. An empty line
+/// and their labels in JSON follow.
 pub(super) fn format_note(layers: &[Layer<'_>], manifests: &[AppliedManifest]) -> String {
     let line = |(layer, it): (&Layer<'_>, &AppliedManifest)| {
         format!("{} {} {}", it.applied_at, it.hash, layer.prefix)
     };
-    layers.iter().zip(manifests).map(line).collect::<Vec<_>>().join("\n")
+    let lines = layers.iter().zip(manifests).map(line).collect::<Vec<_>>().join("\n");
+    let labels: Vec<_> = manifests.iter().map(|it| it.label.as_str()).collect();
+    format!("{lines}\n\n{}", serde_json::json!(labels))
 }
 
 /// Tells each layer which of its applies is in use. A line about another prefix says nothing of that.
 /// Until 0.5.0, a follower without an overlay stored only the time.
 pub(super) fn load_note(layers: &mut [Layer<'_>], note: &str) {
-    let mut lines = note.lines();
+    let (lines, labels) = note.rsplit_once("\n\n").unwrap_or((note, ""));
+    let mut lines = lines.lines();
+    let mut labels = serde_json::from_str::<Vec<String>>(labels).unwrap_or_default().into_iter();
     for layer in layers {
+        let label = labels.next();
         layer.in_use = lines.next().and_then(|line| {
             let mut words = line.splitn(3, ' ').map(str::to_owned);
             let in_use =
-                InUse { applied_at: words.next()?, hash: words.next().unwrap_or_default() };
+                InUse { applied_at: words.next()?, hash: words.next().unwrap_or_default(), label };
             words.next().is_none_or(|prefix| prefix == layer.prefix.as_str()).then_some(in_use)
         });
     }

@@ -163,6 +163,7 @@ fn outcome_only(report: &FollowerReport) -> FollowerReport {
     let withhold = |text: &Option<String>| text.as_ref().map(|_| WITHHELD.to_owned());
     FollowerReport {
         label: "unknown".to_owned(),
+        still_runs: None,
         error: withhold(&report.error),
         edited: withhold(&report.edited),
         warning: withhold(&report.warning),

@@ -307,7 +307,9 @@ fn site_progress(
             None => ("last_ran", Some("it ran this apply when it was last connected".to_owned())),
             // Clients show all but the first line as a quotation.
             Some(error) if caller.may_read(key) => {
-                ("failed", Some(format!("the site reports:\n{error}")))
+                let earlier = report.still_runs.map(|label| quoted(&shown(&label)));
+                let runs = earlier.map(|it| format!("it still runs {it}; ")).unwrap_or_default();
+                ("failed", Some(format!("{runs}the site reports:\n{error}")))
             }
             Some(_) => {
                 let scope = if key.is_internal() { " without `read:.kvs-rollout`" } else { "" };

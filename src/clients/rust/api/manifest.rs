@@ -101,6 +101,9 @@ pub struct FollowerReport {
     pub follower: String,
     /// `None` if the files have been checked, switched to and reloaded.
     pub error: Option<String>,
+    /// With `error`, the label of the earlier apply whose files are still in use, if that is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub still_runs: Option<String>,
     /// Whether the follower goes on running, and tells its node so every [`HEARTBEAT`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_heartbeat: bool,
