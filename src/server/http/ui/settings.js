@@ -5,7 +5,7 @@ import { drafting, draftAt, dropDraft } from './drafts.js';
 import { button, field, focus, h, notice, show, toast, whileBusy } from './dom.js';
 import { siteHref } from './links.js';
 import { swap } from './swap.js';
-import { newValue, textOf } from './value.js';
+import { isSameBytes, newValue, textOf } from './value.js';
 import { jsonBody, write } from './write.js';
 
 const MIB = 1 << 20;
@@ -90,6 +90,8 @@ export function settingsEditor(place, latest) {
   /** @param {Api.Site} site */
   function onLatest(site) {
     latest = site;
+    // A new join string makes a new version, but changes nothing that this form shows.
+    if (isSameBytes(settingsOf(site).bytes, seen.bytes)) seen.uuid = site.version;
     show(
       news,
       site.version !== seen.uuid &&

@@ -183,10 +183,9 @@ function summary(site, errors) {
   const known = Object.entries(describe).map(([title, of]) => [title, of(site)]);
   const top = heading(
     name(site.name),
-    button('New join string', () => rekey(site)),
-    button('Remove', () => remove(site), { class: 'danger' }),
+    button('New join string', () => rekey(site.name)),
+    button('Remove', () => remove(site.name), { class: 'danger' }),
   );
-  top.dataset.version = site.version;
   return [
     top,
     doubtNotice([site]),
@@ -202,8 +201,9 @@ function summary(site, errors) {
   ];
 }
 
-/** @param {Api.Site} site */
-async function rekey({ name: siteName, version }) {
+/** @param {string} siteName */
+async function rekey(siteName) {
+  const { version } = await getJson(path('sites', siteName));
   const body = h(
     'p',
     {},
@@ -234,9 +234,11 @@ function unsentWarning(site) {
   );
 }
 
-/** @param {Api.Site} seen */
-async function remove({ name: siteName, version }) {
+/** @param {string} siteName */
+async function remove(siteName) {
   const target = path('sites', siteName);
+  // The question is about the site as it is now, which the pane may not show yet.
+  const site = vouched(await getJson(target));
   const body = [
     h(
       'p',
@@ -244,11 +246,11 @@ async function remove({ name: siteName, version }) {
       name(siteName),
       ' will be locked out for good. The writes that it has already sent will stay.',
     ),
-    unsentWarning(vouched(await getJson(target))),
+    unsentWarning(site),
   ];
   if (!(await ask({ title: 'Remove this site?', body, yes: 'Remove', danger: true }))) return;
   const isRemoved =
-    (await write({ method: 'DELETE', target, expected: version })) ||
+    (await write({ method: 'DELETE', target, expected: site.version })) ||
     !(await unless(['site_not_found'], getJson(target)));
   if (!isRemoved)
     throw new Error('The site has just changed, so it was not removed. Look at it again.');
