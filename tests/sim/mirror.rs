@@ -20,8 +20,6 @@ struct Copy {
     /// The position that `values` reflects, or `None` if a rescan is needed.
     position: Option<FeedPosition>,
     changes: u64,
-    /// Whether some positions are those of internal keys, which no watcher is shown.
-    has_gaps: bool,
 }
 
 /// The mirror, updated by a task in the node's process.
@@ -29,10 +27,6 @@ struct Copy {
 pub struct Mirror(Arc<Mutex<Copy>>);
 
 impl Mirror {
-    pub fn for_cluster_with_sites() -> Self {
-        Self(Arc::new(Mutex::new(Copy { has_gaps: true, ..Copy::default() })))
-    }
-
     fn copy(&self) -> MutexGuard<'_, Copy> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,7 +62,8 @@ impl Mirror {
             }
             let position = match tokio::time::timeout(HEARTBEAT, watcher.next()).await {
                 Ok(Ok(change)) => {
-                    self.take(&change);
+                    let before = self.take(&change);
+                    check_gap(&store, before, change.at).await;
                     continue;
                 }
                 Ok(Err(_)) => None,
@@ -90,12 +85,12 @@ impl Mirror {
         true
     }
 
-    fn take(&self, change: &WatchedChange) {
+    /// Returns the position before the change.
+    fn take(&self, change: &WatchedChange) -> FeedPosition {
         let mut copy = self.copy();
         let (entry, before) = (&change.entry, copy.position.expect("it has read the values"));
         assert_eq!(change.at.epoch, before.epoch, "a watcher is told of a new epoch");
-        let step = change.at.position - before.position;
-        assert!(step == 1 || (step > 1 && copy.has_gaps), "a watcher misses no change");
+        assert!(change.at.position > before.position, "a watcher is told of each change once");
         (copy.position, copy.changes) = (Some(change.at), copy.changes + 1);
         let is_dead = matches!(entry.cause, Cause::Expiry | Cause::ObservedRemove)
             || entry.header.content == Content::Tombstone;
@@ -104,5 +99,17 @@ impl Mirror {
             _ if is_dead => drop(copy.values.remove(&entry.key)),
             _ => drop(copy.values.insert(entry.key.clone(), entry.header.version)),
         }
+        before
+    }
+}
+
+/// Checks that only internal keys, which no watcher is shown, have changed between two positions.
+async fn check_gap(store: &Store, before: FeedPosition, at: FeedPosition) {
+    let count = (at.position - before.position - 1) as usize;
+    if count > 0
+        && let Ok(Some(entries)) = store.blocking(move |it| it.feed().read(before, count)).await
+    {
+        let mut skipped = entries.iter().filter(|entry| entry.position < at.position);
+        assert!(skipped.all(|entry| entry.key.is_internal()), "a watcher misses no change");
     }
 }

@@ -139,7 +139,7 @@ impl Run {
             // The auditor of local keys has runs of its own, and knows neither sites nor duplicates.
             let host = Host { journal: Journal::default(), ..node.disk.host.clone() };
             node.disk = Arc::new(Disk::new(host));
-            node.mirror = Some(Mirror::for_cluster_with_sites());
+            node.mirror = Some(Mirror::default());
         }
         let mut run = Self {
             book: Arc::new(Mutex::new(Book::new(world.start))),
