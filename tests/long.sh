@@ -146,6 +146,7 @@ run_page() {
     local look=("$kvs_tools/pytest/bin/python3" tests/e2e/page/look.py)
     [[ -x ${look[0]} ]] || stop "cannot install Playwright; it needs python3 with venv, and PyPI"
     export KVS_TEST_BIN=${1:-$release}
+    tests/e2e/pytest.sh "$KVS_TEST_BIN" page -m long || return 1
     "${look[@]}" screens "$CARGO_TARGET_DIR/page" && "${look[@]}" measure
 }
 

@@ -58,7 +58,7 @@ impl Feed<'_> {
     ///
     /// # Errors
     /// Fails on a storage error or damaged data.
-    pub(crate) fn read(
+    pub fn read(
         self,
         after: FeedPosition,
         entries_max: usize,
