@@ -82,7 +82,11 @@ def test_deleting_a_folder_asks_again_if_it_has_changed(page, node):
     shows(page, "The folder has not been deleted yet")
     click(page, "Cancel")
     click(page, "Delete folder")
+    shows(page, "This deletes 3 keys")
+    node.put("/kv/app/a", "newer")
+    node.put("/kv/app/last", "x")
     click(page, "Delete 3 keys")
+    click(page, "Delete it anyway")
     undo = page.get_by_role("link", name="Undo").get_attribute("href")
     expect(page.get_by_role("rowheader")).to_have_text(["app", "apple/"])
     expect(page.get_by_text("Delete folder")).to_be_hidden()
@@ -90,7 +94,21 @@ def test_deleting_a_folder_asks_again_if_it_has_changed(page, node):
     page.goto(f"{node.url}/ui/{undo}")
     click(page, "Restore all deleted keys")
     page.get_by_role("dialog").get_by_role("button", name="Restore").click()
-    node.reads("app/sub/b", "x")
+    for key, text in {"app/sub/b": "x", "app/a": "newer", "app/last": "x"}.items():
+        node.reads(key, text)
+
+
+def test_deleting_the_parent_of_a_managed_folder_warns(page, node):
+    (node.cluster.home / "web").mkdir()
+    (node.cluster.home / "web/motd").write_text("hello")
+    node.cluster.kvs("apply", "web", "top/web", "--url", node.url)
+    page.goto(f"{node.url}/ui/#/keys/top/")
+    click(page, "Delete folder")
+    expect(page.get_by_role("dialog", name="managed by kvs apply")).to_contain_text("top/web/")
+    click(page, "Change it anyway")
+    page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+    click(page, "How to undo this", "link")
+    shows(page, "To roll its sites back")
 
 
 def test_a_big_folder_is_shown_in_pages_and_deleted_in_steps(page):
@@ -120,7 +138,11 @@ def test_a_strong_folder_is_deleted_key_by_key(page, node):
     node.put("/kv/strong/b", "newer")
     click(page, "Delete 3 keys")
     shows(page, "Deleted 2 of 3 keys. The rest had changed")
-    assert [node.get(f"/kv/strong/{key}").status for key in ["a", "b", "@group/c"]] == [404, 200, 404]
+    assert [node.get(f"/kv/strong/{key}").status for key in ["a", "b", "@group/c"]] == [
+        404,
+        200,
+        404,
+    ]
 
 
 def test_a_folder_offers_what_the_token_allows_at_the_rate_it_allows(page):

@@ -107,14 +107,80 @@ def test_pasted_line_ends_stay_or_the_page_says_that_they_change(page, node):
     page.get_by_role("textbox", name="Value").press("Control+End")
     paste(page, "one\r\ntwo\r\n")
     shows(page, "The pasted text has CRLF line ends. They will be saved as LF")
-    page.keyboard.press("Control+A")
+    click(page, "Save")
+    node.reads("a", "unix\none\ntwo\n")
+
+    # A text area puts LF on the clipboard.
+    node.put("/kv/b", "one\r\ntwo\r\n")
+    page.goto(f"{node.url}/ui/#/keys/b?edit")
+    area = page.get_by_role("textbox", name="Value")
+    expect(area).to_have_value("one\ntwo\n")
+    for key in ["Control+A", "Control+X", "Control+V", "3"]:
+        area.press(key)
+    shows(page, "They will be saved as CRLF")
+    click(page, "Save")
+    node.reads("b", "one\r\ntwo\r\n3")
+
+    page.goto(f"{node.url}/ui/#/keys/new?edit")
+    expect(area).to_be_empty()
+    area.focus()
     paste(page, "one\r\ntwo\r\n")
-    expect(page.get_by_text("The pasted text")).to_be_hidden()
     # They are a part of the draft too.
     click(page, "Cluster", "link")
     page.go_back()
+    click(page, "Create")
+    node.reads("new", "one\r\ntwo\r\n")
+
+
+def test_an_upload_and_indenting_change_nothing_else(page, node):
+    node.put("/kv/a", '{"a":1}\n', "application/vnd.acme+json")
+    page.goto(f"{node.url}/ui/#/keys/a?edit")
+    click(page, "Indent JSON")
     click(page, "Save")
-    node.reads("a", "one\r\ntwo\r\n")
+    node.reads("a", '{\n  "a": 1\n}\n')
+    click(page, "Edit", "link")
+    file = {"name": "a.txt", "mimeType": "text/plain", "buffer": b"2"}
+    page.get_by_label("Or upload a file").set_input_files(file)
+    click(page, "Save")
+    node.reads("a", "2")
+    assert node.get("/kv/a").headers["content-type"] == "application/vnd.acme+json"
+
+
+def test_a_slow_save_leaves_a_newer_draft_alone(page, node):
+    node.put("/kv/a", "stored")
+    held = []
+    page.route(
+        "**/kv/a", lambda it: held.append(it) if it.request.method == "PUT" else it.fallback()
+    )
+    page.goto(f"{node.url}/ui/#/keys")
+    click(page, "stored")
+    page.keyboard.type("first")
+    area = page.get_by_role("textbox", name="Value", exact=True)
+    # The first save is from the table, and the second from the editor.
+    for newer in ["second", "third"]:
+        with page.expect_request(lambda it: it.method == "PUT"):
+            click(page, "Save")
+        click(page, "Cluster", "link")
+        click(page.locator("#drafts"), "a", "link")
+        area.fill(newer)
+        click(page, "Cluster", "link")
+        held.pop().continue_()
+        announces(page, "Saved.")
+        click(page.locator("#drafts"), "a", "link")
+        expect(area).to_have_value(newer)
+        click(page, "Discard the draft")
+        area.fill(f"{newer} again")
+
+
+def test_saving_a_site_keeps_its_prefixes_and_recognises_itself(page, hub):
+    hub.cluster.kvs("site", "add", "spaced", "--write", "shops/7 ", "--url", hub.url)
+    page.goto(f"{hub.url}/ui/#/sites/spaced")
+    page.get_by_label("Read and write").fill("shops/7 \n more \n")
+    lose_the_answer(page, "PUT")
+    click(page, "Save")
+    shows(page, "The outcome is unknown")
+    assert sorted(hub.get("/sites/spaced").json()["write"]) == ["more", "shops/7 "]
+    shows(page, "Your save has arrived")
 
 
 def test_an_abandoned_draft_is_marked_as_one(page, node):
@@ -140,6 +206,8 @@ def test_an_edit_in_the_table_is_kept_as_a_draft(page, node):
     node.put("/kv/limit", "10\n")
     page.goto(f"{node.url}/ui/#/keys")
     click(page, "10")
+    paste(page, "two\nlines")
+    shows(page, "nothing was pasted")
     page.keyboard.type("20")
     click(page, "Cluster", "link")
     node.put("/kv/limit", "15\n")

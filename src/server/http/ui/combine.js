@@ -50,7 +50,7 @@ export async function combine(base, ours, theirs, signal) {
   /** @param {string} json */
   const isMerged = (json) => indented(json).join('') === indented(text).join('');
   if (isMerged(ourText) || isMerged(theirText))
-    return { remark: 'One of the two already has all the changes of the other.' };
+    return { remark: 'The content of one already has all the changes of the other.' };
   const ending = ourText.slice(ourText.trimEnd().length);
   const type = ours.type === base?.type ? theirs.type : ours.type;
   return { merged: newValue(text.trimEnd() + ending, type) };

@@ -196,6 +196,17 @@ function caveat(...values) {
 }
 
 /**
+ * Describes a change that no line shows. JSON is compared as if it had one layout.
+ * @param {Value | null} before
+ * @param {Value | null} after
+ */
+function withoutChangedLines(before, after) {
+  if (!before) return after ? 'The key is created with an empty value.' : 'The key has no value.';
+  if (!after) return 'The key’s empty value is deleted.';
+  return textOf(before) === textOf(after) ? 'No lines changed.' : 'Only the layout changes.';
+}
+
+/**
  * Shows what changed from `before` to `after`.
  * @param {Value | null} before
  * @param {Value | null} after
@@ -209,7 +220,7 @@ export function difference(before, after) {
   const rows = compare(comparable(before), comparable(after));
   const isSame = rows.every((row) => row.kind === 'same');
   return [
-    isSame ? remark('No lines changed.') : listing(folded(rows), 'Changes'),
+    isSame ? remark(withoutChangedLines(before, after)) : listing(folded(rows), 'Changes'),
     before &&
       after &&
       before.type !== after.type &&

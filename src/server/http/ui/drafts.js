@@ -28,6 +28,15 @@ export function dropDraft(href) {
   listDrafts();
 }
 
+/**
+ * Call this as a save begins. Returns a function that drops the draft, unless there is a newer one.
+ * @param {string} href
+ */
+export function sendDraft(href) {
+  const sent = drafts.get(href);
+  return () => drafts.get(href) === sent && dropDraft(href);
+}
+
 export function listDrafts() {
   const links = [...drafts]
     .filter(([, { form }]) => !form.isConnected)

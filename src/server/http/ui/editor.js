@@ -1,7 +1,8 @@
 // The form that creates or replaces a value, from typed text or from a file.
 
 import { badge, button, field, h, notice, show, whileBusy } from './dom.js';
-import { draftAt, drafting, dropDraft } from './drafts.js';
+import { draftAt, drafting, dropDraft, sendDraft } from './drafts.js';
+import { expiryOf } from './expiry.js';
 import { name, size, time } from './format.js';
 import { keyHref, trail } from './links.js';
 import { readOnlyNotice, refusal } from './session.js';
@@ -140,8 +141,9 @@ function newForm(href, id, key, value, news) {
   );
   const file = h('input', { name: 'file', type: 'file', required: original === null });
   const type = input({ name: 'type', required: true, list: 'types', pattern: '[ -~]+' });
+  const ownEnds = lineEnds(original ?? '');
   // A text area turns every line end into LF, so this remembers how to turn them back.
-  const ends = input({ name: 'ends', hidden: true, value: lineEnds(original ?? '') || 'LF' });
+  const ends = input({ name: 'ends', hidden: true, value: ownEnds || 'LF' });
   const ttl = input({
     name: 'ttl',
     value: value?.expiresAt ? 'keep' : '',
@@ -158,7 +160,7 @@ function newForm(href, id, key, value, news) {
     forms(value).includes('json') &&
     button('Indent JSON', () => {
       checkJson(text.value);
-      text.value = indented(text.value).join('');
+      text.value = indented(text.value).join('') + (text.value.endsWith('\n') ? '\n' : '');
       text.dispatchEvent(new Event('input', { bubbles: true }));
     });
 
@@ -167,7 +169,7 @@ function newForm(href, id, key, value, news) {
     const chosen = file.files?.[0];
     lines.element.hidden = Boolean(chosen);
     type.defaultValue = value
-      ? chosen?.type || value.type
+      ? value.type
       : typeFor(key ?? keyInput.value, chosen ? chosen.type || BINARY : TEXT);
   };
   suggestType();
@@ -182,7 +184,7 @@ function newForm(href, id, key, value, news) {
   function onInsert(data, staying) {
     const found = lineEnds(data?.getData('text/plain') ?? '');
     if (!found) return;
-    if (found !== 'mixed' && !staying.includes('\n')) ends.value = found;
+    if (!ownEnds && found !== 'mixed' && !staying.includes('\n')) ends.value = found;
     const change = `The pasted text has ${found} line ends. They will be saved as ${ends.value}, like all lines of this value. To keep every byte, upload a file.`;
     if (found !== ends.value) show(pasted, notice('warn', change));
     else if (!staying) show(pasted);
@@ -204,16 +206,20 @@ function newForm(href, id, key, value, news) {
   }
 
   /** @param {string} target */
-  const leave = (target) => {
+  const leave = (target) => element.isConnected && location.assign(keyHref(target));
+  function cancel() {
     dropDraft(href);
-    if (element.isConnected) location.assign(keyHref(target));
-  };
+    leave(id);
+  }
   async function save() {
     show(problem);
     const target = key ?? keyInput.value;
     const why = refusal(target);
     if (why) throw new Error(why);
+    const dropSent = sendDraft(href);
     const next = newValue(await content(), type.value);
+    const after = ttl.value.trim() || undefined;
+    const expiry = after === 'keep' ? expiryOf(value) : { after };
     // Whatever was typed during a slow write would be lost.
     /** @param {boolean} isLocked */
     const lock = (isLocked) =>
@@ -221,9 +227,9 @@ function newForm(href, id, key, value, news) {
         control.toggleAttribute('readonly', isLocked),
       );
     lock(true);
-    if (!(await swapKey(target, value, next, ttl.value.trim() || null).finally(() => lock(false))))
-      return;
+    if (!(await swapKey(target, value, next, expiry).finally(() => lock(false)))) return;
     reportWrite(target, value ? 'Saved.' : 'Created.');
+    dropSent();
     leave(target);
   }
   /** @param {Event} event */
@@ -239,13 +245,7 @@ function newForm(href, id, key, value, news) {
       'div',
       { class: 'heading' },
       key ? trail(key, isStrong(key) && badge('strong', 'Strong')) : h('h1', {}, 'New key'),
-      h(
-        'div',
-        { class: 'actions' },
-        indent,
-        button('Cancel', () => leave(id)),
-        submit,
-      ),
+      h('div', { class: 'actions' }, indent, button('Cancel', cancel), submit),
     ),
     news,
     key && readOnlyNotice(key),

@@ -5,8 +5,9 @@
 
 import { forEachItem, hasFolder, hasKey, listFolder } from './api.js';
 import { badge, button, empty, h, notice, show, whileBusy } from './dom.js';
-import { draftAt, dropDraft, keepDraft } from './drafts.js';
+import { draftAt, dropDraft, keepDraft, sendDraft } from './drafts.js';
 import { deleteFolder } from './erase.js';
+import { expiryOf } from './expiry.js';
 import { name, size, time, visible } from './format.js';
 import { keyHref, trail } from './links.js';
 import { live } from './live.js';
@@ -243,29 +244,43 @@ class Row {
     const close = () => {
       const hadFocus = form.contains(document.activeElement);
       this.isEditing = false;
-      dropDraft(href);
       this.#showValue();
       if (hadFocus) this.element.querySelector('a')?.focus();
       this.#reload();
     };
+    const cancel = () => {
+      dropDraft(href);
+      close();
+    };
     const save = async () => {
+      const dropSent = sendDraft(href);
       const next = newValue(input.value + ending, value.type);
       show(problem);
       input.readOnly = true;
-      const swapped = swapKey(key, value, next, value.expiresAt && 'keep');
+      const swapped = swapKey(key, value, next, expiryOf(value));
       if (!(await swapped.finally(() => (input.readOnly = false)))) return;
       reportWrite(key, 'Saved.');
+      dropSent();
       // The old value must not come back until the table next loads.
       this.#value = null;
       await this.load().catch(() => {});
-      close();
+      if (form.isConnected) close();
     };
-    const form = h('form', {}, input, submit, button('Cancel', close), problem);
+    const form = h('form', {}, input, submit, button('Cancel', cancel), problem);
     // If the user leaves, the editor continues this draft.
     form.addEventListener('input', () =>
       keepDraft(href, { label: key, seen: value, form, fields: { text: input.value + ending } }),
     );
-    form.addEventListener('keydown', (event) => event.key === 'Escape' && close());
+    form.addEventListener('keydown', (event) => event.key === 'Escape' && cancel());
+    /** An input would join the lines. @param {Event} event @param {DataTransfer | null} data */
+    const refuseLines = (event, data) => {
+      if (!/[\r\n][^\r\n]/.test(data?.getData('text/plain') ?? '')) return;
+      event.preventDefault();
+      const link = h('a', { href }, 'Open the editor');
+      show(problem, notice('warn', 'Several lines do not fit here, so nothing was pasted. ', link));
+    };
+    input.addEventListener('paste', (event) => refuseLines(event, event.clipboardData));
+    input.addEventListener('drop', (event) => refuseLines(event, event.dataTransfer));
     form.addEventListener('submit', (event) => {
       event.preventDefault();
       whileBusy(submit, save).catch((error) => show(problem, notice('bad', error.message)));

@@ -25,13 +25,26 @@ export async function managedFolder(key, signal) {
 }
 
 /**
+ * Finds the folders whose manifest is among the items.
+ * @param {{key: string}[]} items
+ */
+export function foldersWithManifest(items) {
+  const heads = items.map(({ key }) => key).filter((key) => key.endsWith(`/${MANIFEST}head`));
+  return heads.map((key) => key.slice(0, key.lastIndexOf(MANIFEST)));
+}
+
+/**
  * Warns before a change in a managed folder. Resolves to whether to go on.
  * @param {string} key
  * @param {{isRestore?: boolean}} options
  */
 export async function confirmDrift(key, { isRestore } = {}) {
   const folder = await managedFolder(key);
-  if (!folder) return true;
+  return !folder || warnOfDrift(folder, isRestore);
+}
+
+/** @param {string} folder @param {boolean} [isRestore] */
+export async function warnOfDrift(folder, isRestore) {
   const choice = await ask({
     title: 'This folder is managed by kvs apply',
     body: [

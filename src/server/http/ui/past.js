@@ -3,14 +3,15 @@
 import { asProblem, forEachItem, getJson, path, request } from './api.js';
 import { kvsCommand, quote } from './command.js';
 import { ask, badge, button, empty, field, h, show, table } from './dom.js';
+import { expiryOf, hasPassed, ttlFor } from './expiry.js';
 import { count, localTime, name, number, time } from './format.js';
 import { examples, keyHref, trail } from './links.js';
 import { live } from './live.js';
-import { MANIFEST, managedFolder } from './managed.js';
+import { foldersWithManifest, managedFolder } from './managed.js';
 import { remember, rowsIn } from './place.js';
 import { may, readOnlyNotice } from './session.js';
 import { connection } from './status.js';
-import { hasExpired, remainingTtl, restore } from './swap.js';
+import { restore } from './swap.js';
 import { fromEnvelope, readValue } from './value.js';
 import { reportWrite, writeKey } from './write.js';
 
@@ -32,7 +33,7 @@ function kindOf({ then, now, unknown }) {
   if (unknown) return 'Unknown';
   if (!then) return 'Created';
   if (now) return 'Changed';
-  return hasExpired(fromEnvelope(then)) ? 'Expired' : 'Deleted';
+  return hasPassed(fromEnvelope(then)?.expiresAt) ? 'Expired' : 'Deleted';
 }
 
 /**
@@ -52,15 +53,6 @@ async function differences(folder, at, { wanted, onlyDeleted, signal }) {
     items.push(...page.items.filter((item) => !onlyDeleted || !item.now));
   } while (page.next && items.length <= wanted);
   return { at: page.at, items };
-}
-
-/**
- * Finds the folders among the items that `kvs apply` manages, or managed then.
- * @param {Api.DiffItem[]} items
- */
-function foldersWithManifest(items) {
-  const heads = items.map(({ key }) => key).filter((key) => key.endsWith(`/${MANIFEST}head`));
-  return heads.map((key) => key.slice(0, key.lastIndexOf(MANIFEST)));
 }
 
 /** @param {string} folder @param {string} at */
@@ -166,7 +158,9 @@ export function pastPane(place, folder, query, signal) {
         text,
       );
     const all = onlyDeleted ? 'Restore all deleted keys' : 'Restore the folder';
-    const none = onlyDeleted ? 'No key of that time is missing' : 'The folder is as it was then';
+    const none = onlyDeleted
+      ? 'No key of that time is missing'
+      : 'The values are as they were then';
     show(
       found,
       managed.map((it) => rollbackAdvice(it, at)),
@@ -186,6 +180,7 @@ export function pastPane(place, folder, query, signal) {
         ? table(columns, items.slice(0, wanted))
         : empty(
             none,
+            !onlyDeleted && h('p', {}, 'Expiries are not compared.'),
             h('p', {}, 'To find a key that was created after that, choose a later time.'),
           ),
       items.length > wanted && h('div', {}, button('Show more', showMore)),
@@ -249,7 +244,8 @@ async function restoreFolder(folder, at, onlyDeleted) {
     if (managed.some((it) => item.key.startsWith(it))) return 'Left to kvs apply';
     if (item.unknown) return 'Left alone, because this node does not know their past';
     if (!may.swap(item.key)) return 'Left alone, because they are read-only here';
-    if (hasExpired(fromEnvelope(item.then))) return 'Left alone, because that value has expired';
+    if (hasPassed(fromEnvelope(item.then)?.expiresAt))
+      return 'Left alone, because that value has expired';
     if (!item.then) return 'To delete, because they did not exist then';
     return item.now ? 'To change back' : 'To bring back';
   };
@@ -276,14 +272,21 @@ async function restoreFolder(folder, at, onlyDeleted) {
       : { yes: 'Close', no: null }),
   });
   if (!isAgreed || changes.length === 0) return;
-  let restored = 0;
-  let why = 'The rest had changed in the meantime, and are still listed.';
+  let [restored, expired, changed] = [0, 0, 0];
+  let failure = '';
   await forEachItem(changes, async (item) => {
     const value = await readThen(item, at);
-    if (hasExpired(value)) return;
-    if (await writeKey(item.key, item.now, value, remainingTtl(value))) restored++;
-  }).catch((error) => (why = error.message));
-  if (restored < changes.length)
-    throw new Error(`Restored ${number(restored)} of ${count(changes.length, 'key')}. ${why}`);
+    if (hasPassed(value?.expiresAt)) expired++;
+    else if (await writeKey(item.key, item.now, value, ttlFor(expiryOf(value), null))) restored++;
+    else changed++;
+  }).catch((error) => (failure = error.message));
+  if (restored < changes.length) {
+    const report = [
+      `Restored ${number(restored)} of ${count(changes.length, 'key')}.`,
+      expired > 0 && `${count(expired, 'value')} had expired by then.`,
+      failure || (changed > 0 && 'The rest had changed in the meantime, and are still listed.'),
+    ];
+    throw new Error(report.filter(Boolean).join(' '));
+  }
   reportWrite(folder, `Restored ${count(restored, 'key')}.`);
 }

@@ -4,12 +4,12 @@ import { path, unless } from './api.js';
 import { combine, showProposal } from './combine.js';
 import { sideBySide } from './diff.js';
 import { button, h, notice, show, toast } from './dom.js';
+import { expiryOf, hasPassed, mergeExpiry, offerExpiry, ttlFor } from './expiry.js';
 import { name, time } from './format.js';
 import { keyHref } from './links.js';
 import { confirmDrift } from './managed.js';
 import { may, refusal } from './session.js';
 import { learnNames, nodeName, rememberName } from './status.js';
-import { expiryWarning, hasExpired, remainingTtl } from './swap.js';
 import { forms, fromEnvelope, readValue, showValue } from './value.js';
 import { jsonBody, reportWrite, write } from './write.js';
 
@@ -62,7 +62,7 @@ export class Report {
       current?.uuid,
       item.unverified,
       !lost?.bytes,
-      hasExpired(lost),
+      hasPassed(lost?.expiresAt),
       !base?.bytes,
     ]);
     if (state === this.#shown) return;
@@ -76,18 +76,19 @@ export class Report {
     const mayRestore = maySettle && !item.unverified && may.swap(item.key);
     const isWinner = current?.uuid === fromEnvelope(item.winner)?.uuid;
     const kept = isWinner ? 'the winner' : 'the current value';
+    const ofBoth = offerExpiry(mergeExpiry(base, expiryOf(current), lost), current, lost);
+    const ofLost = offerExpiry(expiryOf(lost), lost && current);
     const keepBoth = () =>
-      merged &&
-      this.#resolve(item, current, merged, current?.expiresAt && 'keep', 'Kept both changes.');
+      merged && this.#resolve(item, current, merged, ofBoth.expiry, 'Kept both changes.');
     const restore = () =>
-      this.#resolve(item, current, lost, remainingTtl(lost), 'Restored the lost write.');
+      this.#resolve(item, current, lost, ofLost.expiry, 'Restored the lost write.');
     const sides = sideBySide(
       {
         title: 'Lost',
         value: lost,
         by: item.lost,
         action: mayRestore &&
-          (!lost || lost.bytes) && [expiryWarning(lost), button('Restore the lost write', restore)],
+          (!lost || lost.bytes) && [ofLost.statement, button('Restore the lost write', restore)],
       },
       {
         title: isWinner ? 'Won' : 'Current value',
@@ -124,7 +125,10 @@ export class Report {
         showProposal(
           base,
           proposal,
-          mayRestore && button('Keep both changes', keepBoth, { class: 'primary' }),
+          mayRestore && [
+            ofBoth.statement,
+            button('Keep both changes', keepBoth, { class: 'primary' }),
+          ],
         ),
       ),
       await showBase(base),
@@ -137,13 +141,14 @@ export class Report {
    * @param {Api.LostWrite} item
    * @param {Stored | null} seen
    * @param {Value | null} value
-   * @param {string | null | undefined} ttl
+   * @param {import('./expiry.js').Expiry} expiry The one that the card states.
    * @param {string} done
    */
-  async #resolve(item, seen, value, ttl, done) {
+  async #resolve(item, seen, value, expiry, done) {
     if (!(await confirmDrift(item.key))) return;
+    if (hasPassed(expiry.at)) return this.#lookAgain('That value has just expired');
     const change = value?.bytes
-      ? { data_base64: base64(value.bytes), content_type: value.type, ttl: ttl ?? undefined }
+      ? { data_base64: base64(value.bytes), content_type: value.type, ttl: ttlFor(expiry, seen) }
       : { delete: true };
     const sent = write({
       method: 'POST',
@@ -171,9 +176,9 @@ export class Report {
     toast(done);
   }
 
-  #lookAgain() {
+  #lookAgain(why = 'The key has just changed') {
     this.#list.reload();
-    toast('The key has just changed, so the conflict is still open. Look at it again.', 'warn');
+    toast(`${why}, so the conflict is still open. Look at it again.`, 'warn');
   }
 }
 

@@ -1,7 +1,7 @@
 // The form with a site's settings. They are saved like a key whose value is a JSON object.
 
 import { getJson, path } from './api.js';
-import { drafting, draftAt, dropDraft } from './drafts.js';
+import { drafting, draftAt, dropDraft, sendDraft } from './drafts.js';
 import { button, field, focus, h, notice, show, toast, whileBusy } from './dom.js';
 import { siteHref } from './links.js';
 import { swap } from './swap.js';
@@ -24,9 +24,12 @@ export async function putSite(siteName, expected, settings) {
   return response && response.json();
 }
 
+/** The node keeps prefixes as a sorted set. @param {string[]} prefixes */
+const sorted = (prefixes) => [...new Set(prefixes)].sort();
+
 /** @param {Api.SiteSettings} settings */
 const asValue = ({ read, write, hubs, quota_bytes }) =>
-  newValue(JSON.stringify({ read, write, hubs, quota_bytes }), '');
+  newValue(JSON.stringify({ read: sorted(read), write: sorted(write), hubs, quota_bytes }), '');
 
 /** @param {Value | null} value @returns {Api.SiteSettings} */
 const fromValue = (value) => JSON.parse((value && textOf(value)) ?? '{}');
@@ -47,6 +50,8 @@ export function settingsEditor(place, latest) {
   const news = h('div', { role: 'status' });
   /** @type {Versioned} */
   let seen;
+  /** @type {Value | null} What was sent last, until the node answers. */
+  let unanswered = null;
 
   /** @type {import('./swap.js').Subject} */
   const subject = {
@@ -59,7 +64,9 @@ export function settingsEditor(place, latest) {
       const edited = Object.entries(fromValue(value)).filter(
         ([name, setting]) => JSON.stringify(setting) !== JSON.stringify(old.get(name)),
       );
+      unanswered = value;
       const saved = await putSite(latest.name, expected?.uuid ?? null, Object.fromEntries(edited));
+      unanswered = null;
       latest = saved ?? latest;
       return Boolean(saved);
     },
@@ -67,13 +74,19 @@ export function settingsEditor(place, latest) {
 
   /** @param {Api.SiteSettings} settings */
   async function save(settings) {
+    const dropSent = sendDraft(href);
     if (!(await swap(subject, seen, asValue(settings)))) return;
     toast('Saved. A site that is away gets the change when it connects.');
-    startAgain();
+    dropSent();
+    if (place.isConnected) reopen();
   }
 
   function startAgain() {
     dropDraft(href);
+    reopen();
+  }
+
+  function reopen() {
     open();
     focus(place.querySelector('button.primary'));
   }
@@ -92,17 +105,16 @@ export function settingsEditor(place, latest) {
     latest = site;
     // A new join string makes a new version, but changes nothing that this form shows.
     if (isSameBytes(settingsOf(site).bytes, seen.bytes)) seen.uuid = site.version;
+    const text = isSameBytes(settingsOf(site).bytes, unanswered?.bytes)
+      ? 'Your save has arrived.'
+      : 'This site has changed, so this form is out of date. When you save, you will see both and can choose.';
     show(
       news,
       site.version !== seen.uuid &&
         h(
           'div',
           { class: 'notice warn heading' },
-          h(
-            'p',
-            {},
-            'This site has changed, so this form is out of date. When you save, you will see both and can choose.',
-          ),
+          h('p', {}, text),
           button('Start again from the current settings', startAgain),
         ),
     );
@@ -112,11 +124,15 @@ export function settingsEditor(place, latest) {
   return onLatest;
 }
 
-/** @param {string} text */
-const lines = (text) =>
+/**
+ * Trims new lines only. An `old` prefix without its space would be another prefix.
+ * @param {string} text
+ * @param {string[]} old
+ */
+const lines = (text, old) =>
   text
     .split('\n')
-    .map((line) => line.trim())
+    .map((line) => (old.includes(line) ? line : line.trim()))
     .filter(Boolean);
 
 /**
@@ -136,10 +152,10 @@ export function settingsForm(top, settings, verb, send) {
     );
   /** @param {HTMLTextAreaElement} control @param {string[]} old */
   const list = (control, old) =>
-    // Reading an untouched list back would change a prefix that begins or ends with a space.
+    // Reading an untouched list back would change a prefix that has a line break.
     control.value === control.defaultValue
       ? old
-      : lines(control.value).map((line) => (line === '/' ? '' : line));
+      : lines(control.value, old).map((line) => (line === '/' ? '' : line));
   const [read, write, hubs] = [area('read'), area('write'), area('hubs')];
   const quota = h('input', {
     name: 'quota',

@@ -3,12 +3,15 @@
 import { asProblem } from './api.js';
 import { combine, showProposal } from './combine.js';
 import { difference, sideBySide } from './diff.js';
-import { ask, h, notice } from './dom.js';
-import { name, now, time } from './format.js';
+import { h } from './dom.js';
+import { askToWrite, expiryOf, hasExpiry, mergeExpiry, ttlFor } from './expiry.js';
+import { name } from './format.js';
 import { confirmDrift } from './managed.js';
 import { may } from './session.js';
 import { isSameBytes, readValue } from './value.js';
 import { writeKey } from './write.js';
+
+/** @typedef {import('./expiry.js').Expiry} Expiry */
 
 /**
  * A key, or a site's settings.
@@ -16,7 +19,7 @@ import { writeKey } from './write.js';
  * @property {string} noun
  * @property {string} name
  * @property {() => Promise<Versioned | null>} read
- * @property {(expected: Versioned | null, value: Value | null, ttl?: string | null) => Promise<boolean>} write
+ * @property {(expected: Versioned | null, value: Value | null, ttl?: string) => Promise<boolean>} write
  */
 
 /**
@@ -25,23 +28,18 @@ import { writeKey } from './write.js';
  * @param {Subject} subject
  * @param {Versioned | null} seen
  * @param {Value | null} value
- * @param {string | null} [ttl]
+ * @param {Expiry} wanted
  */
-export async function swap(subject, seen, value, ttl) {
-  let isWritten = await subject.write(seen, value, ttl);
+export async function swap(subject, seen, value, wanted = {}) {
+  let isWritten = await subject.write(seen, value, ttlFor(wanted, seen));
   while (!isWritten) {
     const current = await subject.read();
-    if (isAsWanted(current, value, ttl) && (seen || !value)) return true;
-    if (ttl === 'keep' && !current?.expiresAt) {
-      throw new Error(
-        'This key has changed, and no longer has an expiry to keep. Choose another lifetime.',
-      );
-    }
+    if (isAsWanted(current, value, wanted) && (seen || !value)) return true;
     /** @type {import('./combine.js').Proposal} */
     const proposal = await combine(seen, value, current).catch((error) => ({
       remark: `They cannot be combined now. ${asProblem(error).message}`,
     }));
-    const choice = await ask({
+    const question = {
       title: `This ${subject.noun} ${seen ? 'has changed' : 'already exists'}`,
       body: [
         h(
@@ -54,21 +52,23 @@ export async function swap(subject, seen, value, ttl) {
         showProposal(seen, proposal),
         sideBySide(
           { title: 'Current value', value: current },
-          { title: seen ? 'Your change' : 'Your value', value },
+          {
+            title: seen ? 'Your change' : 'Your value',
+            value: value && { ...value, expiresAt: null },
+          },
         ),
       ],
       no: 'Keep the current value',
       yes: value ? 'Replace it with mine' : 'Delete it anyway',
       better: proposal.merged && 'Keep both changes',
       danger: true,
-    });
+    };
+    const { choice, expiry } = await (value
+      ? askToWrite(question, seen ? mergeExpiry(seen, wanted, current) : wanted, [seen, current])
+      : askToWrite(question, {}, []));
     if (!choice) return false;
-    // An expiry that the other change added is a part of that change.
-    const addedTtl = current?.expiresAt && !seen?.expiresAt ? 'keep' : null;
-    isWritten =
-      choice === 'better' && proposal.merged
-        ? await subject.write(current, proposal.merged, ttl ?? addedTtl)
-        : await subject.write(current, value, ttl);
+    const chosen = (choice === 'better' && proposal.merged) || value;
+    isWritten = await subject.write(current, chosen, ttlFor(expiry, current));
   }
   return true;
 }
@@ -77,15 +77,15 @@ export async function swap(subject, seen, value, ttl) {
  * Whether there is nothing left to write, perhaps thanks to an attempt whose answer was lost.
  * @param {Value | null} current
  * @param {Value | null} value
- * @param {string | null} [ttl]
+ * @param {Expiry} expiry
  */
-function isAsWanted(current, value, ttl) {
+function isAsWanted(current, value, expiry) {
   if (!current || !value) return current === value;
   return (
     current.size === value.size &&
     isSameBytes(current.bytes, value.bytes) &&
     current.type === value.type &&
-    (current.expiresAt ? ttl === 'keep' : !ttl)
+    hasExpiry(current, expiry)
   );
 }
 
@@ -104,33 +104,10 @@ const keySubject = (key) => ({
  * @param {string} key
  * @param {Versioned | null} seen
  * @param {Value | null} value
- * @param {string | null} [ttl]
+ * @param {Expiry} [expiry]
  */
-export const swapKey = async (key, seen, value, ttl) =>
-  (await confirmDrift(key)) && swap(keySubject(key), seen, value, ttl);
-
-/** @param {{expiresAt?: string | null} | null} value */
-export const hasExpired = (value) => Date.parse(value?.expiresAt ?? '') <= now();
-
-/**
- * The `ttl` with which an earlier value expires when it would have, or never if that has passed.
- * @param {Value | null} value
- */
-export function remainingTtl(value) {
-  const leftMs = Math.ceil(Date.parse(value?.expiresAt ?? '') - now());
-  return leftMs > 0 ? `${leftMs}ms` : null;
-}
-
-/** @param {Value | null} value */
-export const expiryWarning = (value) =>
-  value?.expiresAt &&
-  hasExpired(value) &&
-  notice(
-    'warn',
-    'It expired ',
-    time(value.expiresAt),
-    '. If you restore it, it will never expire.',
-  );
+export const swapKey = async (key, seen, value, expiry) =>
+  (await confirmDrift(key)) && swap(keySubject(key), seen, value, expiry);
 
 /**
  * Shows what an earlier value would change, and writes it again if the user agrees. Resolves to
@@ -142,23 +119,11 @@ export const expiryWarning = (value) =>
 export async function restore(key, seen, value) {
   if (!(await confirmDrift(key, { isRestore: true }))) return false;
   const effect = value ? ' will change like this:' : ' had no value then, so it will be deleted.';
-  const isAgreed = await ask({
+  const question = {
     title: 'Restore this key?',
-    body: [
-      h('p', {}, name(key), effect),
-      difference(seen, value),
-      expiryWarning(value) ||
-        ((seen?.expiresAt || value?.expiresAt) &&
-          value &&
-          h(
-            'p',
-            {},
-            'It will ',
-            value.expiresAt ? ['expire ', time(value.expiresAt)] : 'never expire',
-            '.',
-          )),
-    ],
+    body: [h('p', {}, name(key), effect), difference(seen, value)],
     yes: value ? 'Restore it' : 'Delete it',
-  });
-  return Boolean(isAgreed) && swap(keySubject(key), seen, value, remainingTtl(value));
+  };
+  const { choice, expiry } = await askToWrite(question, expiryOf(value), value ? [seen] : []);
+  return Boolean(choice) && swap(keySubject(key), seen, value, expiry);
 }

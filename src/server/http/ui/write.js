@@ -84,7 +84,7 @@ export const wasInDoubt = (uuid) => [...inDoubt.values()].some((it) => it.uuid =
  * @param {string} key
  * @param {{uuid: string} | null} expected
  * @param {Value | null} value
- * @param {string | null} [ttl]
+ * @param {string} [ttl]
  */
 export async function writeKey(key, expected, value, ttl) {
   const response = await write({
