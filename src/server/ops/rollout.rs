@@ -308,7 +308,7 @@ fn site_progress(
             // Clients show all but the first line as a quotation.
             Some(error) if caller.may_read(key) => {
                 let earlier = report.still_runs.map(|label| quoted(&shown(&label)));
-                let runs = earlier.map(|it| format!("it still runs {it}; ")).unwrap_or_default();
+                let runs = earlier.map_or_default(|it| format!("it still runs {it}; "));
                 ("failed", Some(format!("{runs}the site reports:\n{error}")))
             }
             Some(_) => {
