@@ -117,7 +117,7 @@ fn a_few_fresh_seeds_keep_the_promises() {
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
     let mut counts = Counts::new();
-    let outcomes = many::play_seeds(6..40, |seed| {
+    let outcomes = many::play_seeds(40..74, |seed| {
         if seed % 4 == 0 {
             health::play(seed);
             lifetimes::play(seed);

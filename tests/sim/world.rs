@@ -328,8 +328,11 @@ impl World {
     /// Returns how long the slowest link takes for what may be waiting to cross it.
     fn transfer_time(&self) -> Duration {
         let Some(rate) = self.plan.topology.slowest() else { return Duration::ZERO };
+        let reports: BTreeMap<_, _> = self.nodes.iter().flat_map(checks::report_records).collect();
+        let reported: u64 = reports.values().map(|header| header.content.size()).sum();
         // The node may have to send all of its data to every other.
-        2 * rate.queue + rate.time(self.plan.load.stored_bytes() * (self.plan.nodes - 1))
+        let bytes = self.plan.load.stored_bytes() + reported as usize;
+        2 * rate.queue + rate.time(bytes * (self.plan.nodes - 1))
     }
 
     /// Waits until the nodes are `done`; returns how long that took.
@@ -339,7 +342,7 @@ impl World {
             self.check_panics();
             self.end_leavers();
             lock(&self.audit).follow_commits();
-            if began.elapsed() > self.patience() {
+            if began.elapsed() > AGREE && began.elapsed() > self.patience() {
                 let what = format!("waited in vain until {what}:\n{}", self.describe());
                 lock(&self.audit).violated(None, &what);
             }

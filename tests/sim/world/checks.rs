@@ -13,7 +13,7 @@ use crate::client::{lock, look};
 use crate::node::{BLOB_THRESHOLD_BYTES, Node, Up};
 
 /// The records that replicate the members' reports of lost writes.
-fn report_records(node: &Node) -> impl Iterator<Item = (Key, Header)> {
+pub(super) fn report_records(node: &Node) -> impl Iterator<Item = (Key, Header)> {
     node.disk.records().into_iter().filter(|(key, _)| is_member_report(key))
 }
 
