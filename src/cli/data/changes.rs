@@ -161,7 +161,7 @@ pub(crate) fn revert_command(prefix: &Prefix, time: &str) -> String {
     }
 }
 
-/// What [`write`] has done.
+/// What [`write()`] has done.
 #[derive(Default)]
 pub(crate) struct Outcome {
     pub written: Vec<Change>,
