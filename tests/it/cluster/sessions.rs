@@ -110,11 +110,13 @@ async fn one_session_exchanges_records_both_ways() {
     assert_eq!(a.client.cluster().await["converged"], false);
     let answer = a.client.sync().await;
     assert_eq!((sum(&answer, "records_sent"), sum(&answer, "records_received")), (100, 201));
-    assert_eq!(a.client.fingerprint().await, b.client.fingerprint().await);
     for node in [a, b] {
         assert_eq!(node.client.get("/kv/both").await.text(), "second", "the later write");
         assert_eq!(node.client.cluster().await["keys"], 301);
     }
+    // The report of the lost write is a new record, and these nodes push nothing.
+    a.client.sync().await;
+    assert_eq!(a.client.fingerprint().await, b.client.fingerprint().await);
     cluster.converged().await;
 }
 
