@@ -51,7 +51,7 @@ impl Header {
     }
 
     /// This write and its ancestors.
-    fn line(&self) -> impl Iterator<Item = Dot> {
+    pub fn line(&self) -> impl Iterator<Item = Dot> {
         std::iter::once(self.dot).chain(self.ancestors())
     }
 

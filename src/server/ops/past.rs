@@ -45,21 +45,12 @@ impl Ops {
     ) -> Result<Reserved<Entry>, Error> {
         caller.check(key, Right::READ)?;
         let past = self.past(at, key.is_strong())?;
-        let mut permit = None;
-        let mut reserved = 0;
-        // The first round only measures. A merge can still change the answer.
-        loop {
-            let with_value = permit.is_some() && load != ResponseContent::Header;
-            let entry =
-                past.get(key, with_value).await?.ok_or_else(|| Error::key_not_found(key))?;
-            let needed = load.bytes(&entry);
-            if let Some(permit) = permit.take().filter(|_| needed <= reserved) {
-                return Ok(Reserved::entry(entry, permit));
-            }
-            drop(entry);
-            reserved = needed;
-            permit = Some(self.memory.responses.permit(caller.address, needed).await?);
-        }
+        let needs = |found: &Option<Entry>| found.as_ref().map_or(0, |entry| load.bytes(entry));
+        let bytes = needs(&past.get(key, false).await?);
+        let read = || past.get(key, load != ResponseContent::Header);
+        let (found, permit) =
+            self.memory.responses.read(caller.address, bytes, read, needs).await?;
+        Ok(Reserved::entry(found.ok_or_else(|| Error::key_not_found(key))?, permit))
     }
 
     /// Lists the keys under a prefix that have changed since `at`.

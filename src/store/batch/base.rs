@@ -7,10 +7,6 @@ use crate::types::{BASE_BYTES_MAX, Base, Entry};
 use kvs_core::model::causality::Causality;
 use kvs_core::model::{Content, Dot, Header, Key};
 
-fn line(header: &Header) -> impl Iterator<Item = Dot> {
-    std::iter::once(header.dot).chain(header.ancestors())
-}
-
 impl WriteBatch<'_> {
     /// Looks in the history of `lost`, which is still the current record.
     ///
@@ -23,15 +19,15 @@ impl WriteBatch<'_> {
         winner: &Header,
     ) -> Result<Base, StorageError> {
         let seen_by_both =
-            |ours: Dot| Some(line(winner).find(|it| it.actor == ours.actor)?.min(ours));
-        let common: Vec<_> = line(&lost.header).filter_map(seen_by_both).collect();
+            |ours: Dot| Some(winner.line().find(|it| it.actor == ours.actor)?.min(ours));
+        let common: Vec<_> = lost.header.line().filter_map(seen_by_both).collect();
         if common.is_empty() {
             let may_forget =
                 lost.header.ancestry.is_full() || self.may_forget(winner, &lost.header);
             return Ok(if may_forget { Base::Unknown } else { Base::Absent });
         }
         let is_base = |Stored { header, flags, .. }: &Stored| {
-            let has_seen = |dot: &Dot| line(header).any(|it| it.actor == dot.actor && it >= *dot);
+            let has_seen = |dot: &Dot| header.line().any(|it| it.actor == dot.actor && it >= *dot);
             let precedes = |later: &Header| later.causality(header) == Causality::Descends;
             !flags.superseded
                 && precedes(&lost.header)

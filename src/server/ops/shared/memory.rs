@@ -14,7 +14,7 @@ use super::error::Error;
 use kvs_core::model::{Header, with_guard};
 use kvs_runtime::blocking;
 use kvs_runtime::config::LimitsConfig;
-use kvs_store::{CURRENT_BYTES_MAX, Entry, StorageError};
+use kvs_store::{CURRENT_BYTES_MAX, Entry};
 
 /// Content of at least this size counts against a budget and is processed on a blocking thread.
 pub(in crate::ops) const LARGE_BYTES_MIN: usize = 64 << 10;
@@ -229,7 +229,7 @@ impl ResponseMemory {
 
     /// Reserves `bytes`, then reads. If the data has grown in the meantime, so that it `needs`
     /// more, this starts again.
-    pub(in crate::ops) async fn read<T, F: Future<Output = Result<T, StorageError>>>(
+    pub(in crate::ops) async fn read<T, E: Into<Error>, F: Future<Output = Result<T, E>>>(
         &self,
         client: Option<IpAddr>,
         mut bytes: usize,
@@ -238,7 +238,7 @@ impl ResponseMemory {
     ) -> Result<(T, Option<ResponsePermit>), Error> {
         loop {
             let permit = self.permit(client, bytes).await?;
-            let found = read().await?;
+            let found = read().await.map_err(Into::into)?;
             if needs(&found) <= bytes {
                 return Ok((found, permit));
             }

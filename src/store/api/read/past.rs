@@ -5,13 +5,14 @@
 
 use bytes::Bytes;
 
+use super::scan::page_start;
 use crate::api::Store;
 use crate::engine::{ScanStep, StorageError};
 use crate::format::{Stored, checked_key, history, meta};
 use crate::shared::Shared;
 use crate::types::{Entry, Page};
 use kvs_core::model::causality::Causality;
-use kvs_core::model::{Dot, Header, Key, Prefix, Timestamp};
+use kvs_core::model::{Header, Key, Prefix, Timestamp};
 
 /// How many keys a refusal names.
 const NAMED_MAX: usize = 100;
@@ -232,8 +233,7 @@ impl Reader<'_> {
         limit: usize,
         wanted: impl Fn(&Stored) -> bool,
     ) -> Result<Page<(Key, Stored)>, PastError> {
-        let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
-        let from = successor.unwrap_or_default().max(prefix.first());
+        let from = page_start(prefix, after);
         let scope = self.shared.sites.scope();
         let mut page = Page { items: Vec::new(), next: None };
         self.shared.scan_with_values(&from, prefix.end().as_deref(), |key, raw, _| {
@@ -325,10 +325,7 @@ impl Reader<'_> {
     /// created. Its history then has no gap there.
     fn is_all_local(self, version: &Stored, before: Option<&Stored>) -> bool {
         let header = &version.header;
-        let was_seen = |dot: Dot| {
-            let line = before.map(|it| std::iter::once(it.header.dot).chain(it.header.ancestors()));
-            line.into_iter().flatten().any(|it| it == dot)
-        };
+        let was_seen = |dot| before.is_some_and(|it| it.header.line().any(|seen| seen == dot));
         header.origin == self.shared.identity.node
             && before.is_none_or(|it| header.causality(&it.header) == Causality::Descends)
             && header.ancestors().all(was_seen)

@@ -21,6 +21,11 @@ use kvs_runtime::blocking;
 /// Up to about this many records, hashing them all costs less than asking the Merkle tree for a tag.
 const SMALL_RANGE_RECORDS: usize = 256;
 
+/// The smallest key that a page of `prefix` can have.
+pub(super) fn page_start(prefix: &Prefix, after: Option<&Key>) -> Vec<u8> {
+    after.map_or_default(|key| [key.as_bytes(), &[0]].concat()).max(prefix.first())
+}
+
 impl Store {
     /// Returns up to `limit` live entries under `prefix`, from one snapshot. To get the next page,
     /// pass [`Page::next`] as `after`.
@@ -211,8 +216,7 @@ impl Store {
         limit: usize,
         content_bytes_max: Option<usize>,
     ) -> Result<Page, StorageError> {
-        let successor = after.map(|key| [key.as_bytes(), &[0]].concat());
-        let from = successor.unwrap_or_default().max(prefix.first());
+        let from = page_start(prefix, after);
         let mut page = Page { items: Vec::new(), next: None };
         let mut size = 0;
         let visit = |key, stored: Stored, values: &ValueLookup<'_>| {
