@@ -6,6 +6,7 @@ use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use super::{Maintenance, Store};
+use crate::batch::WriteBatch;
 use crate::engine::StorageError;
 use crate::format::reports::{FAMILY, base_key, decode_base};
 use crate::format::{Log, StoredReport, log};
@@ -13,7 +14,7 @@ use crate::types::{Causal, FeedPosition, RequestId, SupersededPage, Write, Write
 use crate::write::resolve::{self, Dismissal, Resolution};
 use kvs_core::model::{Key, Prefix};
 
-/// How much one step of replicating stored reports may ask of the writer.
+/// How much one step through the stored reports may ask of the writer.
 const STEP_REPORTS_MAX: usize = 256;
 const STEP_BYTES_MAX: usize = 1 << 20;
 /// How often to check for lost writes, and the pause after a warning about them.
@@ -106,11 +107,14 @@ impl LossReports<'_> {
         job.await
     }
 
-    /// Replicates the next few reports from the number `from` on, if they are not yet. Returns where
-    /// to go on.
-    async fn reconcile(self, from: u64) -> Result<Option<u64>, WriteError> {
+    /// Runs `work` in the writer for the next few reports from the number `from` on. It returns how
+    /// many bytes it has copied. Returns where to go on.
+    pub(crate) async fn step(
+        self,
+        from: u64,
+        work: impl Fn(&mut WriteBatch<'_>, u64) -> Result<usize, WriteError> + Send + 'static,
+    ) -> Result<Option<u64>, WriteError> {
         let job = self.store.run(None, move |batch| {
-            batch.shared.require_space()?;
             let mut numbers = Vec::new();
             log::read(&*batch.shared.engine, FAMILY, from, |number, _| {
                 numbers.push(number);
@@ -118,7 +122,7 @@ impl LossReports<'_> {
             })?;
             let (mut next, mut bytes) = (None, 0);
             for number in numbers {
-                bytes += batch.reconcile_report(number)?;
+                bytes += work(batch, number)?;
                 next = Some(number + 1);
                 if bytes > STEP_BYTES_MAX {
                     break;
@@ -210,7 +214,11 @@ impl Maintenance {
         let mut next = has_any.then(|| shared.cached_meta().reports.first);
         let all = async {
             while let Some(from) = next {
-                match self.store.reports().reconcile(from).await {
+                let job = self.store.reports().step(from, |batch, number| {
+                    batch.shared.require_space()?;
+                    Ok(batch.reconcile_report(number)?)
+                });
+                match job.await {
                     Ok(rest) => next = rest,
                     Err(error) => {
                         tracing::warn!(%error, "cannot replicate the reports of lost writes yet");

@@ -15,7 +15,7 @@ use crate::format::{
 };
 use crate::state::{Due, quota};
 use crate::types::Causal;
-use kvs_core::model::{Content, ContentType, Header, Key};
+use kvs_core::model::{Content, ContentType, Header, Key, SiteNumber};
 
 /// A key's record at the start of a batch and now.
 pub(crate) struct RecordSlot {
@@ -163,8 +163,9 @@ impl WriteBatch<'_> {
                 // Pick the name first, so that it can't collide with a revision dropped below.
                 let body = self.put_value(key, &header, value);
                 // A report is dismissed or trimmed in order to be rid of its values.
-                let depth =
-                    if is_member_report(key) { 0 } else { self.shared.settings.history_depth };
+                let is_report = is_member_report(key)
+                    || (self.shared.is_site() && SiteNumber::of_report(key).is_some());
+                let depth = if is_report { 0 } else { self.shared.settings.history_depth };
                 let kept = old.zip(old_raw).map(|(old, raw)| {
                     history::push_revision(&mut self.overlay, key, old, raw, depth)
                 });

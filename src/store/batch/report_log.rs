@@ -14,7 +14,7 @@ use crate::format::{LostWrite, MemberReport, StoredReport, codec, log};
 use crate::state::CachedMeta;
 use crate::state::own_reports::Indexed;
 use crate::types::{Base, Causal};
-use kvs_core::model::{Key, Record};
+use kvs_core::model::{Key, Record, SiteScope};
 use kvs_core::proto::wire;
 
 /// How much of a new report fits.
@@ -259,6 +259,26 @@ impl WriteBatch<'_> {
         let base = decode_base(self.overlay.get(FAMILY, &base_key(number))?.as_deref());
         let bytes = value.len() + base.content_bytes();
         self.share_report(number, report, value, base);
+        Ok(bytes)
+    }
+
+    /// Drops the base of a site's report if its key is outside the `scope`, because another node may
+    /// have written that value. Returns the size of the lost value that this has copied.
+    pub(crate) fn drop_hidden_base(
+        &mut self,
+        number: u64,
+        scope: &SiteScope,
+    ) -> Result<usize, StorageError> {
+        let raw = self.overlay.get(FAMILY, &log::entry_key(number))?.unwrap_or_default();
+        let Ok(report) = StoredReport::decode(&raw) else { return Ok(0) };
+        if scope.reads(&report.key) || self.overlay.get(FAMILY, &base_key(number))?.is_none() {
+            return Ok(0);
+        }
+        let value = self.overlay.get(FAMILY, &value_key(number))?.unwrap_or_default();
+        let bytes = value.len();
+        self.detach_values(number, None);
+        self.pending.own_reports.change(number, Some(Indexed::new(&report, None)));
+        self.share_report(number, report, value, Base::Unknown);
         Ok(bytes)
     }
 

@@ -48,7 +48,8 @@ impl WriteBatch<'_> {
             winner: winner.cloned(),
             has_value: !value.is_empty(),
         };
-        let base = match winner.filter(|_| causal != Causal::LetGo) {
+        let may_read = self.shared.sites.scope().is_none_or(|scope| scope.reads(key));
+        let base = match winner.filter(|_| causal != Causal::LetGo && may_read) {
             Some(winner) => self.find_base(key, lost, winner).unwrap_or_else(|error| {
                 tracing::error!(%error, "reporting a superseded write without its base");
                 Base::Unknown

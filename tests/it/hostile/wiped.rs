@@ -94,6 +94,47 @@ async fn a_prefix_that_leaves_a_site_leaves_its_files() {
 }
 
 #[tokio::test]
+async fn the_base_of_a_report_leaves_a_site_with_its_prefix() {
+    let mut hub = Testbed::clustered().node("n1", &[]).await;
+    let mut shop = site::start(&hub, "shop", &["--write", "taken", "--write", "kept"]).await;
+    let bases = [("/kv/kept/a", "before"), ("/kv/taken/a", PASSWORD)];
+    for (path, base) in bases {
+        hub.client.put(path, base).await.expect(201);
+        shop.reads(path, base).await;
+    }
+    hub.stop().await;
+    for (path, _) in bases {
+        shop.client.put(path, "lost").await.expect(200);
+    }
+    shop.stop().await;
+    let hub = hub.restart().await;
+    hub.serves().await;
+    for (path, _) in bases {
+        hub.client.put(path, "won").await.expect(200);
+    }
+    let shop = shop.restart().await;
+    let has_bases = async |expected: serde_json::Value| {
+        eventually(SOON, "the reports have these bases", async || {
+            let page = hub.client.get("/superseded").await.json();
+            let items = page["items"].as_array().into_iter().flatten();
+            let base = |it: &serde_json::Value| json!([it["lost"]["text"], it["base"]["text"]]);
+            let found: serde_json::Map<_, _> =
+                items.map(|it| (it["key"].as_str().unwrap().to_owned(), base(it))).collect();
+            ensure(json!(found) == expected, || page.to_string())
+        })
+        .await;
+    };
+    has_bases(json!({ "kept/a": ["lost", "before"], "taken/a": ["lost", PASSWORD] })).await;
+
+    on(&hub, &["site", "set", "shop", "--write", "kept"]).expect(0);
+    has_bases(json!({ "kept/a": ["lost", "before"], "taken/a": ["lost", null] })).await;
+    eventually(SOON, "the base is gone", async || {
+        ensure(count_on_disk(&shop, &[PASSWORD.into()]) == 0, || "it is on the disk".to_owned())
+    })
+    .await;
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_site_finishes_a_wipe_after_a_crash_and_without_its_hub() {
     narrow(true).await;

@@ -58,6 +58,14 @@ impl Maintenance {
         while let Some(from) = next {
             next = self.store.run(None, move |batch| Ok(strip_responses(batch, &from)?)).await?;
         }
+        let mut next = Some(self.store.shared.cached_meta().reports.first);
+        while let Some(from) = next {
+            let job = self.store.reports().step(from, |batch, number| {
+                let grant: Grant = batch.overlay.meta(meta::GRANT)?.unwrap_or_default();
+                Ok(batch.drop_hidden_base(number, &grant.terms.scope)?)
+            });
+            next = job.await?;
+        }
         self.store.blocking(move |store| store.shared.engine.wipe(&|| stop.is_cancelled())).await?;
         let finish = self.store.run(None, move |batch| {
             // Otherwise more has been dropped meanwhile, and the wiper has been woken again.
