@@ -16,7 +16,7 @@ use kvs_core::proto::merkle::{BlockSum, Delta, ElementKey, MerkleTree, Sum, Tota
 /// The first key after those below `.kvs/`.
 pub(crate) const AFTER_INTERNAL: &[u8] = b".kvs0";
 /// All keys that are not internal.
-const CLIENT_RANGES: [KeyBounds<'static>; 3] =
+pub(crate) const CLIENT_RANGES: [KeyBounds<'static>; 3] =
     [(b"", Some(b".kvs")), (b".kvs\0", Some(b".kvs/")), (AFTER_INTERNAL, None)];
 
 /// What the whole tree adds up to. It has a lock of its own, which is never held during a disk read.

@@ -38,6 +38,11 @@ pub(super) fn name_of(key: &Key) -> &str {
     key.as_str().strip_suffix(FOLDER).filter(|dir| dir.ends_with('/')).unwrap_or(key.as_str())
 }
 
+/// Whether the key of a folder mark could start with `text`, although its name does not.
+pub(super) fn ends_inside_mark(text: &str) -> bool {
+    text.rsplit_once('/').is_some_and(|(_, last)| !last.is_empty() && FOLDER.starts_with(last))
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub(super) key: Key,

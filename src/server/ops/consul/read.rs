@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::blocking::{Indexed, QueryItem, ReadOptions, blocking_query};
-use super::item::{Item, name_of};
+use super::item::{Item, ends_inside_mark, name_of};
 use super::sessions::session_key;
-use super::{Consul, is_reserved};
+use super::{Consul, RESERVED, is_reserved};
 use crate::ops::shared::access::{Caller, Right};
 use crate::ops::shared::error::Error;
 use crate::ops::shared::memory::Reserved;
-use crate::ops::shared::range::{KeyNamer, NamedRange, RangeReader, enclosing_scope};
+use crate::ops::shared::range::{FolderTest, KeyNamer, NamedRange, RangeReader, enclosing_scope};
 use crate::ops::{Consistency, Read, ReadConditions, ReadOutcome, ResponseContent};
 use kvs_client::api::code::Code;
 use kvs_core::model::{Key, TextPrefix, Timestamp};
@@ -118,8 +118,17 @@ impl Consul<'_> {
         let parts = caller.readable_parts(prefix);
         let reader =
             RangeReader { ops: self.ops, caller, parts, consistency, with_values, is_urgent: true };
-        let found = self.read_until_stable(&reader, &naming).await?;
-        let index = options.list_index(found.value.digest);
+        let (found, skipped) = if grouped_by.is_empty() {
+            (self.read_until_stable(&reader, &naming).await?, None)
+        } else {
+            // A change deep inside a folder changes the index too, as it does in Consul. The names
+            // have their own digest, so the index follows them even while there is no tag.
+            let sessions = Scope::Starting(RESERVED.into());
+            let tag = self.ops.store().parts_tag(&reader.parts, &sessions).await?;
+            (reader.read_names(&naming, Some(&folder_test(prefix, separator)), 0).await?, tag)
+        };
+        let skipped = skipped.map_or(0, |tag| tag.as_u64_pair().1);
+        let index = options.list_index(found.value.digest ^ skipped);
         let item = |(name, (key, entry)): (String, _)| Item {
             name: cut_at_separator(&name, prefix, separator).unwrap_or(name),
             ..Item::of(key, entry)
@@ -172,9 +181,10 @@ impl Consul<'_> {
         naming: &KeyNamer,
     ) -> Result<Reserved<NamedRange>, Error> {
         let (began, timeout) = (self.ops.clock().instant(), self.ops.config().quorum.timeout);
-        let mut previous = None;
+        let (mut previous, mut bytes) = (None, 0);
         loop {
-            let found = reader.read_range(naming).await?;
+            let found = reader.read_names(naming, None, bytes).await?;
+            bytes = found.value.bytes;
             if reader.is_snapshot() {
                 return Ok(found);
             }
@@ -204,6 +214,14 @@ impl Consul<'_> {
 fn naming(prefix: TextPrefix, separator: String) -> KeyNamer {
     Arc::new(move |key| {
         if is_reserved(key) { None } else { cut_at_separator(name_of(key), &prefix, &separator) }
+    })
+}
+
+fn folder_test(prefix: &TextPrefix, separator: &str) -> FolderTest {
+    let (prefix, separator) = (prefix.clone(), separator.to_owned());
+    Arc::new(move |name| {
+        name.strip_prefix(prefix.as_str()).is_some_and(|rest| rest.ends_with(&separator))
+            && !ends_inside_mark(name)
     })
 }
 

@@ -30,6 +30,9 @@ const ENTRY_BYTES: usize = 256;
 /// Returns the name to list a key under, or `None` to leave it out.
 pub(in crate::ops) type KeyNamer = Arc<dyn Fn(&Key) -> Option<String> + Send + Sync>;
 
+/// Whether every key that starts with a name is listed under that name, so that one of them is enough.
+pub(in crate::ops) type FolderTest = Arc<dyn Fn(&str) -> bool + Send + Sync>;
+
 /// Reads whole ranges. On this node, each is one snapshot.
 pub(in crate::ops) struct RangeReader<'a> {
     pub(in crate::ops) ops: &'a Ops,
@@ -56,9 +59,9 @@ pub(in crate::ops) struct WholeRange {
 pub(in crate::ops) struct NamedRange {
     /// The first key of each name.
     pub(in crate::ops) entries: BTreeMap<String, (Key, Entry)>,
-    /// Covers the key and version of everything that has a name, in whichever order they came.
+    /// Covers the key and version of everything that was read and has a name, in whichever order.
     pub(in crate::ops) digest: u64,
-    bytes: usize,
+    pub(in crate::ops) bytes: usize,
 }
 
 /// The entries with the first names of a range, which may arrive in any order.
@@ -121,13 +124,24 @@ impl RangeReader<'_> {
         &self,
         naming: &KeyNamer,
     ) -> Result<Reserved<NamedRange>, Error> {
+        self.read_names(naming, None, 0).await
+    }
+
+    /// Like [`Self::read_range`], for a result of probably at least `bytes`. In this node's replica,
+    /// it reads only the first key of each folder.
+    pub(in crate::ops) async fn read_names(
+        &self,
+        naming: &KeyNamer,
+        is_folder: Option<&FolderTest>,
+        bytes: usize,
+    ) -> Result<Reserved<NamedRange>, Error> {
         let most = self.ops.config().limits.body_bytes_max;
         let _permit = self.ops.acquire_list_permit(self.caller).await?;
         let found = self.ops.memory.responses.read_within(
             self.caller.address,
-            0..=most,
+            bytes..=most,
             |limit| CONTENT_FACTOR * limit,
-            |limit| self.read_range_within(Arc::clone(naming), limit),
+            |limit| self.read_range_within(Arc::clone(naming), is_folder.cloned(), limit),
         );
         let Some((found, permit)) = found.await? else {
             let detail = format!(
@@ -142,11 +156,14 @@ impl RangeReader<'_> {
     async fn read_range_within(
         &self,
         naming: KeyNamer,
+        is_folder: Option<FolderTest>,
         limit: usize,
     ) -> Result<Option<NamedRange>, Error> {
         let with_values = self.with_values;
         let add = move |found: &mut NamedRange, key: Key, entry: Entry| {
-            let Some(name) = naming(&key) else { return };
+            let name = naming(&key)?;
+            let folder =
+                is_folder.as_ref().is_some_and(|it| it(&name)).then(|| name.as_str().into());
             found.digest ^= short_hash(&[key.as_bytes(), entry.header.version.uuid.as_bytes()]);
             if let Vacant(place) = found.entries.entry(name) {
                 found.bytes += ENTRY_BYTES + 2 * key.as_str().len();
@@ -155,6 +172,7 @@ impl RangeReader<'_> {
                 }
                 place.insert((key, entry));
             }
+            folder
         };
         let found = self.fold(add, move |found| limit.checked_sub(found.bytes)).await?;
         Ok(if found.bytes > limit { None } else { Some(found) })
@@ -186,11 +204,11 @@ impl RangeReader<'_> {
         let caller = self.caller.clone();
         let add = move |range: &mut WholeRange, key: Key, entry: Entry| {
             // The parts are not enough: no site may see the Consul sessions, whatever its scope.
-            if !caller.may_read(&key) {
-                return;
+            if caller.may_read(&key) {
+                range.bytes += entry.content_bytes();
+                range.entries.insert(key, entry);
             }
-            range.bytes += entry.content_bytes();
-            range.entries.insert(key, entry);
+            None
         };
         let room = move |range: &WholeRange| {
             limit.checked_sub(range.bytes).filter(|_| range.entries.len() <= WHOLE_KEYS_MAX)
@@ -228,10 +246,10 @@ impl RangeReader<'_> {
     }
 
     /// Passes each entry to `add`, until the result has no `room` left. An entry may lack a value
-    /// that exceeds that room, in bytes.
+    /// that exceeds that room, in bytes. `add` may return a folder whose other keys it does not need.
     async fn fold<T: Default + Send + 'static>(
         &self,
-        add: impl Fn(&mut T, Key, Entry) + Send + 'static,
+        add: impl Fn(&mut T, Key, Entry) -> Option<TextPrefix> + Send + 'static,
         room: impl Fn(&T) -> Option<usize> + Copy + Send + 'static,
     ) -> Result<T, Error> {
         let with_values = self.with_values;
@@ -239,8 +257,12 @@ impl RangeReader<'_> {
             if !with_values {
                 entry.body = None;
             }
-            add(found, key, entry);
-            if room(found).is_none() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+            let folder = add(found, key, entry);
+            if room(found).is_none() {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(folder)
+            }
         };
         let mut found = T::default();
         if self.consistency == Consistency::Local {

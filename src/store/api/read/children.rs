@@ -1,8 +1,11 @@
-//! Lists the keys and directories directly under a prefix.
+//! Lists the keys and directories directly under a prefix, without reading what the directories hold.
+
+use uuid::Uuid;
 
 use crate::api::Store;
 use crate::engine::{ScanStep, StorageError};
-use crate::types::Page;
+use crate::state::tree::{CLIENT_RANGES, tag_of};
+use crate::types::{Page, Scope};
 use kvs_core::model::{Dot, Header, Key, Prefix, Version};
 
 /// A child's position in a listing. Keys sort as `name` and directories as `name/`. The same name
@@ -72,6 +75,25 @@ impl Store {
         self.blocking(move |store| store.children_now(&prefix, &from, limit)).await
     }
 
+    /// Like [`Self::range_tag`], for the keys in `parts` that are outside `hidden`. The parts must not
+    /// overlap. On a site, the tag ignores changes of the site scope.
+    ///
+    /// # Errors
+    /// Fails on a storage error or a corrupt record.
+    pub async fn parts_tag(
+        &self,
+        parts: &[Scope],
+        hidden: &Scope,
+    ) -> Result<Option<Uuid>, StorageError> {
+        let (hidden_from, hidden_end) = hidden.bounds();
+        let mut shown = vec![(Vec::new(), Some(hidden_from))];
+        shown.extend(hidden_end.map(|end| (end, None)));
+        let clients = CLIENT_RANGES.map(|(from, end)| (from.to_vec(), end.map(<[u8]>::to_vec)));
+        let parts: Vec<_> = parts.iter().map(Scope::bounds).collect();
+        let sum = self.live_sum(overlaps(&parts, &overlaps(&shown, &clients))).await?;
+        Ok(sum.as_ref().map(tag_of))
+    }
+
     fn children_now(
         &self,
         prefix: &Prefix,
@@ -100,4 +122,16 @@ impl Store {
         let next = if more { items.last().map(|child| child.place.clone()) } else { None };
         Ok(Page { items, next })
     }
+}
+
+/// The first key of a range, and its exclusive end if it has one.
+type Bounds = (Vec<u8>, Option<Vec<u8>>);
+
+/// Returns the ranges of the keys that are in both `some` and `others`.
+fn overlaps(some: &[Bounds], others: &[Bounds]) -> Vec<Bounds> {
+    let overlap = |(from, end): &Bounds, (other_from, other_end): &Bounds| {
+        let (from, end) = (from.max(other_from), end.iter().chain(other_end).min());
+        end.is_none_or(|end| from < end).then(|| (from.clone(), end.cloned()))
+    };
+    some.iter().flat_map(|one| others.iter().filter_map(move |other| overlap(one, other))).collect()
 }

@@ -13,8 +13,8 @@ use crate::shared::Caching;
 use crate::state::tree;
 use crate::types::{Entry, Page, Scope, StorageFault, WriteError};
 use kvs_core::model::site::covers;
-use kvs_core::model::{Header, Key, Prefix, SiteScope};
-use kvs_core::proto::merkle::{LEAF_RECORDS, Sum};
+use kvs_core::model::{Header, Key, Prefix, SiteScope, TextPrefix};
+use kvs_core::proto::merkle::{LEAF_RECORDS, Sum, Total as _};
 use kvs_core::proto::wire;
 use kvs_runtime::blocking;
 
@@ -68,11 +68,14 @@ impl Store {
         visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
     ) -> Result<T, StorageError> {
         let room = with_values.then_some(|_: &T| usize::MAX);
+        let visit =
+            move |state: &mut T, key, entry| visit(state, key, entry).map_continue(|()| None);
         self.fold_parts(&[scope], room, state, visit).await
     }
 
     /// Like [`Self::fold`], for several `parts` that do not overlap. An entry only has its value if
-    /// that fits into the `room` that the state has left, in bytes.
+    /// that fits into the `room` that the state has left, in bytes. `visit` may return a start of
+    /// the entry's key, to skip the other keys that start with it.
     ///
     /// # Errors
     /// Fails on a storage error or a corrupt record.
@@ -81,7 +84,7 @@ impl Store {
         parts: &[Scope],
         room: Option<impl Fn(&T) -> usize + Send + 'static>,
         mut state: T,
-        visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<()> + Send + 'static,
+        visit: impl Fn(&mut T, Key, Entry) -> ControlFlow<(), Option<TextPrefix>> + Send + 'static,
     ) -> Result<T, StorageError> {
         let mut parts: Vec<_> = parts.iter().map(Scope::bounds).collect();
         parts.sort();
@@ -100,8 +103,13 @@ impl Store {
                 let size = stored.header.content.size();
                 let fits = room.as_ref().is_some_and(|room| size <= room(&state) as u64);
                 let body = fits.then(|| shared.scanned_value(&key, &stored, values)).transpose()?;
-                let flow = visit(&mut state, key, Entry { header: stored.header, body });
-                Ok(if flow.is_break() { ScanStep::Stop } else { ScanStep::Next })
+                Ok(match visit(&mut state, key, Entry { header: stored.header, body }) {
+                    ControlFlow::Continue(None) => ScanStep::Next,
+                    ControlFlow::Continue(Some(it)) => {
+                        it.end().map_or(ScanStep::Stop, ScanStep::Seek)
+                    }
+                    ControlFlow::Break(()) => ScanStep::Stop,
+                })
             };
             let caching = room.is_some().then_some(Caching::Fill);
             shared.visit_live_with((from, end.as_deref()), shared.now(), caching, visit)?;
@@ -129,22 +137,37 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or a corrupt record.
     pub async fn range_tag(&self, prefix: &Prefix) -> Result<Option<Uuid>, StorageError> {
-        let from = prefix.first();
-        let to = prefix.end();
-        let sums = async {
-            self.await_current_tree((&from, to.as_deref())).await.then_some(())?;
-            Some(self.blocking(move |store| store.client_sums(&from, to.as_deref())).await)
-        };
-        let sums = tokio::select! {
-            biased;
-            () = self.until_hanging() => None,
-            sums = sums => sums,
-        };
-        let Some(mut sums) = sums.transpose()? else { return Ok(None) };
+        let range = (prefix.first(), prefix.end());
+        let Some(mut sum) = self.live_sum(vec![range]).await? else { return Ok(None) };
         if let Some(scope) = self.scope_within(prefix) {
-            sums.live.add(&self.shared.merkle_key.element(&wire::encode(&scope), &[0; 32]));
+            sum.add(&self.shared.merkle_key.element(&wire::encode(&scope), &[0; 32]));
         }
-        Ok(Some(tree::tag_of(&sums.live)))
+        Ok(Some(tree::tag_of(&sum)))
+    }
+
+    /// Sums the live values in `ranges`. Returns `None` if the writer has failed or hangs.
+    pub(super) async fn live_sum(
+        &self,
+        ranges: Vec<(Vec<u8>, Option<Vec<u8>>)>,
+    ) -> Result<Option<Sum>, StorageError> {
+        let sum = async {
+            for (from, to) in &ranges {
+                self.await_current_tree((from, to.as_deref())).await.then_some(())?;
+            }
+            let sum = self.blocking(move |store| {
+                let mut sums = RangeSums::default();
+                for (from, to) in &ranges {
+                    sums.add_all(&store.client_sums(from, to.as_deref())?);
+                }
+                Ok(sums.live)
+            });
+            Some(sum.await)
+        };
+        tokio::select! {
+            biased;
+            () = self.until_hanging() => Ok(None),
+            sum = sum => sum.transpose(),
+        }
     }
 
     /// Returns this site's scope if it lacks a part of `prefix`. The scope can then hide a value and

@@ -76,7 +76,8 @@ async fn lists_and_deletes_are_cut_down_to_the_scopes_first() {
         assert_lists(&client, "app/", &names[2..4]).await;
         assert_lists(&client, "app/b/", &names[3..4]).await;
         client.get(&format!("/v1/kv/{base}appl?keys")).await.expect(404);
-        let index = async || index_of(&client.get(&format!("/v1/kv/{base}app?recurse")).await);
+        let index = async |query| index_of(&client.get(&format!("/v1/kv/{base}{query}")).await);
+        let index = async || [index("app?recurse").await, index("a?keys&separator=p").await];
         let before = index().await;
         admin.put(&format!("/kv/{base}apple"), "changed").await.expect(200);
         assert_eq!(index().await, before, "a hidden change shows");
