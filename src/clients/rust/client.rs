@@ -15,6 +15,7 @@ use uuid::Uuid;
 use crate::api::code::Code;
 use crate::api::log::Completeness;
 use crate::api::{Copies, Envelope, Erased, History, ScanPage, Written};
+use crate::batch;
 use crate::complete::complete;
 use crate::consumer::Consumer;
 use crate::error::{Error, Result};
@@ -27,7 +28,7 @@ use crate::options::Options;
 use crate::request::{Kind, Request};
 use crate::time::timestamp;
 use crate::transport::{KVS_SEEN, key_path, prefix_path, query_value};
-use crate::txn::{Outcome, Txn};
+use crate::txn::{Operation, OperationResult, Outcome, Txn};
 use crate::value::{Current, Entry, Expected, Fields, Revision, Swap, Value, Version, parse_key};
 use crate::watch::{Purpose, Watch};
 use kvs_core::model::{ContentType, Key, Prefix, duration};
@@ -385,6 +386,17 @@ impl Client {
     /// [`Code::StrongPrefix`]. A failed comparison is not an error.
     pub async fn txn(&self, txn: &Txn) -> Result<Outcome> {
         txn.run(&self.nodes).await
+    }
+
+    /// Sends many gets, or many puts and deletes, of local keys in one request, and returns a result
+    /// for each. This is not a transaction: each operation succeeds or fails by itself. A retry
+    /// never writes twice.
+    ///
+    /// # Errors
+    /// [`Code::TooManyOperations`] beyond the node's limit, which is 2,048 by default, and
+    /// [`Code::BadRequest`] if the batch both reads and writes. Otherwise as [`Self::put`].
+    pub async fn batch(&self, operations: &[Operation]) -> Result<Vec<Result<OperationResult>>> {
+        batch::run(&self.nodes, operations).await
     }
 
     /// Appends an entry to the log under `prefix`. Returns the entry's id, which is its key, or `None`

@@ -91,6 +91,21 @@ impl fmt::Display for Rejection {
     }
 }
 
+/// The error of one operation in a batch.
+impl From<&Problem<'_>> for Error {
+    fn from(problem: &Problem<'_>) -> Self {
+        let error = Self::Rejected(Box::new(Rejection {
+            status: problem.status,
+            code: Code::parse(&problem.code),
+            retry_after: None,
+            challenge: None,
+            seen: None,
+            body: serde_json::to_vec(problem).unwrap_or_default(),
+        }));
+        if error.is(Code::OutcomeUnknown) { Self::OutcomeUnknown(Box::new(error)) } else { error }
+    }
+}
+
 impl Error {
     /// The API's code for this error, if it has one.
     #[must_use]

@@ -13,6 +13,7 @@
 #![expect(clippy::disallowed_methods, reason = "the simulator never runs a client")]
 
 pub mod api;
+mod batch;
 mod client;
 mod complete;
 mod consumer;

@@ -77,6 +77,11 @@ impl Request {
         Self::new(Method::HEAD, path.to_owned(), Kind::Read, false)
     }
 
+    /// Like [`Self::get`], for a read that is described in its body.
+    pub fn post_read(path: &str) -> Self {
+        Self::new(Method::POST, path.to_owned(), Kind::Read, false)
+    }
+
     /// A request about the node in use, such as a change of mode. It gets a single attempt.
     pub fn for_this_node(method: Method, path: &str) -> Self {
         Self { is_pinned: true, ..Self::write(method, path) }.retry_for(Duration::ZERO)

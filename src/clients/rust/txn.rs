@@ -31,7 +31,8 @@ pub struct Txn {
     failure: Vec<Operation>,
 }
 
-/// One step of a [`Txn`]. It sees the effects of the earlier steps.
+/// One step of a [`Txn`], which sees the effects of the earlier steps, or one part of a
+/// [batch](crate::Client::batch).
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct Operation {
@@ -39,6 +40,7 @@ pub struct Operation {
     /// `None` for an append, whose key the node chooses.
     key: Option<String>,
     fields: Fields,
+    expected: Option<Expected>,
 }
 
 /// The result of a [`Txn`].
@@ -128,9 +130,7 @@ impl Txn {
     fn json(&self) -> Json {
         let compare = self.compare.iter();
         let compare = compare.map(|(key, it)| json!({ "key": key, "expected": it.json() }));
-        let list = |all: &[Operation]| -> Json {
-            all.iter().map(|it| json!({ it.name: it.fields })).collect()
-        };
+        let list = |all: &[Operation]| -> Json { all.iter().map(Operation::json).collect() };
         json!({
             "compare": compare.collect::<Json>(),
             "success": list(&self.success),
@@ -142,7 +142,7 @@ impl Txn {
 impl Operation {
     fn new(name: &'static str, key: &str, mut fields: Fields) -> Self {
         fields.insert("key", key.into());
-        Self { name, key: Some(key.to_owned()), fields }
+        Self { name, key: Some(key.to_owned()), fields, expected: None }
     }
 
     /// Reads a key.
@@ -171,7 +171,7 @@ impl Operation {
     pub fn append(prefix: &str, value: impl Into<Value>) -> Self {
         let mut fields = value.into().fields(None);
         fields.insert("prefix", prefix.into());
-        Self { name: "append", key: None, fields }
+        Self { name: "append", key: None, fields, expected: None }
     }
 
     /// Deletes a key if it exists.
@@ -179,7 +179,24 @@ impl Operation {
         Self::new("delete", key, Fields::new())
     }
 
-    fn is_write(&self) -> bool {
+    /// Makes a write in a batch conditional, on anything but [`Expected::Json`]. A transaction
+    /// refuses this: use [`Txn::when`] there.
+    pub fn when(self, expected: impl Into<Expected>) -> Self {
+        Self { expected: Some(expected.into()), ..self }
+    }
+
+    pub(crate) fn key(&self) -> Option<&str> {
+        self.key.as_deref()
+    }
+
+    pub(crate) fn json(&self) -> Json {
+        match &self.expected {
+            Some(expected) => json!({ self.name: self.fields, "expected": expected.json() }),
+            None => json!({ self.name: self.fields }),
+        }
+    }
+
+    pub(crate) fn is_write(&self) -> bool {
         self.name != "get"
     }
 }

@@ -19,7 +19,8 @@ const ALIASES: &[(&[&str], &str)] = &[
     (&["key", "keys", "k", "store", "value", "values", "item", "items", "data"], "/kv/{key}"),
     (&["get", "set", "put", "delete", "read", "write"], "/kv/{key}"),
     (&["swap", "compare-and-swap", "lock", "locks"], "/cas/{key}"),
-    (&["transaction", "transactions", "batch", "multi", "tx"], "/txn"),
+    (&["transaction", "transactions", "multi", "tx"], "/txn"),
+    (&["bulk", "mget", "mset"], "/batch"),
     (&["list", "tree", "dir", "children"], "/ls/{prefix}"),
     (&["range", "search", "export", "prefix"], "/scan/{prefix}"),
     (&["subscribe", "events", "changes", "stream"], "/watch/{prefix}"),
@@ -94,7 +95,7 @@ fn method_hint(base: &str, method: &str) -> &'static str {
         ("/cas", "PUT" | "PATCH") => "; POST the expectation and the new value as JSON",
         ("/txn", _) => "; POST the compares and operations as JSON",
         ("/ls", "DELETE") => "; DELETE /scan/{prefix} deletes every key under a prefix",
-        ("/scan", "PUT" | "POST") => "; PUT /kv/{key} writes a value, and POST /txn writes several",
+        ("/scan", "PUT" | "POST") => "; PUT /kv/{key} writes a value, and POST /batch writes many",
         ("/history", "DELETE") => {
             "; old revisions are dropped automatically (revision_history_depth)"
         }

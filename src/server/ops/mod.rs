@@ -8,6 +8,7 @@
 //! [`Ops`] has the state that all requests share, and the basic operations on keys:
 //! - Reads: `read` (one key), `history` (revisions) and `watch`.
 //! - Writes: `write`, `txn` and `delete` (prefixes). `copies` waits until other nodes have them.
+//! - `batch` makes many reads or writes that are independent of each other.
 //! - Logs: `log` appends, reads and acknowledges entries. `complete` tells whether sites have more.
 //! - `health` takes the heartbeats of a site's followers, and checks the site.
 //!
@@ -19,6 +20,7 @@
 
 mod admin;
 mod backup;
+mod batch;
 mod complete;
 pub mod consul;
 mod copies;
@@ -46,6 +48,7 @@ use tokio_util::task::TaskTracker;
 
 pub(crate) use admin::Admin;
 pub(crate) use backup::Backups;
+pub(crate) use batch::{Batch, BatchDone, KeyDone};
 pub use consul::Consul;
 use consul::Rechecks;
 pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};

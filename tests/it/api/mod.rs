@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod audit;
+mod batch;
 mod client;
 mod conditions;
 mod connections;

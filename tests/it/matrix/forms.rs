@@ -122,6 +122,11 @@ pub const KEY_FORMS: &[KeyForm] = &[
     (WRITE, ATOMIC, Change, "POST /txn",
         r#"{"compare":[{"key":"$KEY","expected":{"absent":true}}],"failure":[{"put":{"key":"$KEY","data":1}}]}"#),
 
+    (READ, LOCAL, Value, "POST /batch", r#"{"operations":[{"get":{"key":"$KEY"}}]}"#),
+    (WRITE, LOCAL, Change, "POST /batch", r#"{"operations":[{"put":{"key":"$KEY","data":1}}]}"#),
+    (SWAP, LOCAL, Change, "POST /batch", r#"{"operations":[{"delete":{"key":"$KEY"},"expected":{"uuid":"$UUID"}}]}"#),
+    (SWAP, LOCAL, Status, "POST /batch", r#"{"operations":[{"put":{"key":"$KEY","data":1},"expected":{"absent":true}}]}"#),
+
     (READ, ANY, Value, "GET /v1/kv/$KEY", ""),
     (READ, ANY, Value, "GET /v1/kv/$KEY?raw&stale", ""),
     (READ, ANY, Value, "GET /v1/kv/$KEY?index=2&wait=1s", ""),

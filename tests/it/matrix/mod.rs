@@ -255,7 +255,8 @@ impl Caller {
 }
 
 fn is_refusal(answer: &Answer) -> bool {
-    [401, 403].contains(&answer.status)
+    // A batch has a status for each operation.
+    [401, 403].contains(&answer.status) || answer.text().contains(r#""status":403"#)
 }
 
 fn is_for_members(request: &str) -> bool {

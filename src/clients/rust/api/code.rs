@@ -152,7 +152,7 @@ codes! {
          hub. Nothing was or will be written.";
     OutcomeUnknown = "outcome_unknown", 504, None, "Outcome unknown",
         "A strong write may or may not have happened. The voters stopped answering, or its uuid is \
-         older than what they remember.";
+         older than what they remember. Or a write in the retry of a batch has failed.";
     NotSeenYet = "not_seen_yet", 504, None, "Not seen yet",
         "The writes in `Kvs-Seen` did not reach this node within `wait`.";
     TooFewCopies = "too_few_copies", 504, None, "Too few copies",

@@ -10,6 +10,7 @@
 #![allow(clippy::option_option, reason = "an absent field differs from a `null` one")]
 #![allow(clippy::struct_field_names, reason = "field names are part of the API")]
 
+pub mod batch;
 pub mod code;
 pub mod log;
 pub mod manifest;

@@ -326,13 +326,15 @@ fn object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, 
     Ok(Object::deserialize(from)?.0)
 }
 
-fn present_object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+pub(super) fn present_object<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<Option<T>, D::Error> {
     object(from).map(Some)
 }
 
-fn objects<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<Vec<T>, D::Error> {
+pub(super) fn objects<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
     let list = Vec::<Object<T>>::deserialize(from)?;
     Ok(list.into_iter().map(|entry| entry.0).collect())
 }

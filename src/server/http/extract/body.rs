@@ -15,13 +15,14 @@ use http_body_util::BodyExt as _;
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
 use tokio::time::timeout_at;
+use uuid::Uuid;
 
 use super::headers::{check_encoding, content_type};
-use super::writes::{ParsedSwap, parse_ack, parse_swap, parse_txn};
+use super::writes::{ParsedSwap, parse_ack, parse_batch, parse_swap, parse_txn};
 use super::{json, patch};
 use crate::http::respond::{JSON_PATCH, MERGE_PATCH};
 use crate::http::server::BYTE_TIME;
-use crate::ops::{BodyPermit, Caller, Error, Extra, Ops, compute, json_body_bytes};
+use crate::ops::{Batch, BodyPermit, Caller, Error, Extra, Ops, compute, json_body_bytes};
 use kvs_client::api::code::Code;
 use kvs_client::api::reports::MergeBody;
 use kvs_core::model::Key;
@@ -127,6 +128,15 @@ impl RequestBody {
         caller: &Caller,
     ) -> Result<((Txn, Bytes), BodyPermit), Error> {
         self.parse(caller, 3, |text, limits| Ok((parse_txn(text, limits)?, text.clone()))).await
+    }
+
+    /// Reads a batch, each of whose writes gets the `uuid`.
+    pub(in crate::http) async fn batch(
+        self,
+        caller: &Caller,
+        uuid: Option<Uuid>,
+    ) -> Result<(Batch, BodyPermit), Error> {
+        self.parse(caller, 1, move |body, limits| parse_batch(body, limits, uuid)).await
     }
 
     /// Reads the keys of an acknowledgement.

@@ -1,5 +1,5 @@
-//! Converts the bodies of swaps, transactions and acknowledgements to the store's types. JSON values share the
-//! body's memory.
+//! Converts the bodies of swaps, transactions, batches and acknowledgements to the store's types.
+//! JSON values share the body's memory.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,9 @@ use super::headers::parse_content_type;
 use super::json::{self, Counted};
 use super::patch::{self, text_of};
 use super::query::Ttl;
-use crate::ops::{Error, check_list_length};
+use crate::ops::{Batch, Error, check_list_length};
 use kvs_client::api::Base64;
+use kvs_client::api::batch::{BatchBody, BatchOperation};
 use kvs_client::api::code::Code;
 use kvs_client::api::log::{AckBody, ENTRIES_MAX};
 use kvs_client::api::request::{
@@ -22,7 +23,7 @@ use kvs_client::api::request::{
 use kvs_core::model::patch::Patch;
 use kvs_core::model::{Condition, ContentType, Expected, Key, Prefix};
 use kvs_runtime::config::LimitsConfig;
-use kvs_store::{Change, Lifetime, Operation, PatchChange, Txn};
+use kvs_store::{Change, Lifetime, Operation, PatchChange, Txn, Write};
 
 pub(in crate::http) struct ParsedSwap {
     pub(in crate::http) condition: Condition,
@@ -45,6 +46,53 @@ pub(super) fn parse_swap(body: &Bytes) -> Result<ParsedSwap, Error> {
     let value = ValueFields { data, text, data_base64, content_type, ttl };
     let change = if delete { Change::Delete } else { value.into_put(body)? };
     Ok(ParsedSwap { condition, change, uuid })
+}
+
+/// An error in one operation's key or value becomes that operation's result.
+pub(super) fn parse_batch(
+    body: &Bytes,
+    limits: &LimitsConfig,
+    uuid: Option<Uuid>,
+) -> Result<Batch, Error> {
+    #[derive(Default, Deserialize)]
+    #[serde(default)]
+    struct List {
+        operations: Counted,
+    }
+    check_list_length("operations", json::object::<List>(body)?.operations.len(), limits)?;
+
+    let (mut reads, mut writes) = (Vec::new(), Vec::new());
+    let BatchBody { operations } = json::object(body)?;
+    for (index, BatchOperation { get, put, delete, expected }) in operations.into_iter().enumerate()
+    {
+        let at = |error: Error| error.at(format!("operations[{index}]"));
+        let change = match (get, put, delete) {
+            (Some(fields), None, None) if expected.is_none() => {
+                reads.push(Key::parse(&fields.key).map_err(Error::from));
+                continue;
+            }
+            (None, Some(fields), None) => parse_put(fields, body),
+            (None, None, Some(fields)) => keyed(&fields.key, Change::Delete),
+            _ => {
+                let detail = "specify exactly one of `get`, `put` and `delete`, and `expected` \
+                              only for a write";
+                return Err(at(Error::bad(detail)));
+            }
+        };
+        writes.push(change.and_then(|(key, change)| {
+            let condition = expected.map(|it| parse_condition(it, body)).transpose()?;
+            // Nothing would limit the work of comparing thousands of large documents.
+            if condition.as_ref().is_some_and(Condition::needs_body) {
+                return Err(Error::bad("a batch cannot expect `data`; expect a `uuid` instead"));
+            }
+            Ok(Write { key, change, conditions: condition.into_iter().collect(), uuid })
+        }));
+    }
+    match (reads.is_empty(), writes.is_empty()) {
+        (_, true) => Ok(Batch::Reads(reads)),
+        (true, false) => Ok(Batch::Writes(writes)),
+        (false, false) => Err(Error::bad("a batch either reads or writes; send two batches")),
+    }
 }
 
 pub(in crate::http) fn parse_txn(body: &Bytes, limits: &LimitsConfig) -> Result<Txn, Error> {
@@ -87,12 +135,14 @@ fn parse_operations(
     for (index, entry) in entries.into_iter().enumerate() {
         let (verb, operation) =
             match (entry.put, entry.patch, entry.delete, entry.get, entry.append) {
-                (Some(fields), None, None, None, None) => ("put", parse_put(fields, body)),
+                (Some(fields), None, None, None, None) => {
+                    ("put", parse_put(fields, body).map(write_operation))
+                }
                 (None, Some(fields), None, None, None) => {
                     ("patch", parse_patch(&fields, body, limits))
                 }
                 (None, None, Some(fields), None, None) => {
-                    ("delete", write_operation(&fields.key, Change::Delete))
+                    ("delete", keyed(&fields.key, Change::Delete).map(write_operation))
                 }
                 (None, None, None, Some(fields), None) => ("get", get_operation(&fields.key)),
                 (None, None, None, None, Some(fields)) => ("append", parse_append(fields, body)),
@@ -108,12 +158,9 @@ fn parse_operations(
     Ok(operations)
 }
 
-fn parse_put(fields: PutBody<'_>, body: &Bytes) -> Result<Operation, Error> {
+fn parse_put(fields: PutBody<'_>, body: &Bytes) -> Result<(Key, Change), Error> {
     let PutBody { key, data, text, data_base64, content_type, ttl } = fields;
-    write_operation(
-        &key,
-        ValueFields { data, text, data_base64, content_type, ttl }.into_put(body)?,
-    )
+    keyed(&key, ValueFields { data, text, data_base64, content_type, ttl }.into_put(body)?)
 }
 
 fn parse_append(fields: AppendBody<'_>, body: &Bytes) -> Result<Operation, Error> {
@@ -146,11 +193,15 @@ fn parse_patch(
         _ => return Err(Error::bad("specify exactly one of `merge` and `patch`")),
     };
     let change = PatchChange::new(patch, Lifetime::Keep, limits.value_bytes_max);
-    write_operation(&fields.key, Change::Patch(Box::new(change)))
+    keyed(&fields.key, Change::Patch(Box::new(change))).map(write_operation)
 }
 
-fn write_operation(key: &str, change: Change) -> Result<Operation, Error> {
-    Ok(Operation::Write(Key::parse(key)?, change))
+fn keyed(key: &str, change: Change) -> Result<(Key, Change), Error> {
+    Ok((Key::parse(key)?, change))
+}
+
+fn write_operation((key, change): (Key, Change)) -> Operation {
+    Operation::Write(key, change)
 }
 
 fn get_operation(key: &str) -> Result<Operation, Error> {

@@ -9,9 +9,10 @@ use crate::http::respond::{
     EVENT_STREAM, JSON, JSON_PATCH, MERGE_PATCH, NDJSON, OPEN_METRICS, PROMETHEUS,
 };
 use crate::http::routes::{
-    admin, cas, cluster, copies, history, kv, log, quorum, range, rollout, sites, superseded,
-    tunnel, txn, watch,
+    admin, batch, cas, cluster, copies, history, kv, log, quorum, range, rollout, sites,
+    superseded, tunnel, txn, watch,
 };
+use kvs_client::api::batch::{BatchBody, BatchOutcome};
 use kvs_client::api::code::Code;
 use kvs_client::api::log::{AckBody, Completeness, LogPage};
 use kvs_client::api::past::DiffPage;
@@ -49,6 +50,7 @@ pub(in crate::http) static ROUTES: &[Route] = &[
     route!("/touch/{key}", POST TOUCH kv::touch),
     route!("/cas/{key}", GET READ_VERSION kv::get_envelope, POST SWAP cas::swap),
     route!("/txn", POST TXN txn::txn),
+    route!("/batch", POST BATCH batch::batch),
     route!("/copies", GET COPIES copies::wait),
     route!("/log/{prefix}", GET READ_LOG log::read, POST APPEND log::append),
     route!("/ack", POST ACK log::acknowledge),
@@ -372,6 +374,30 @@ static TXN: ApiEndpoint = ApiEndpoint {
         "origin_joined_at":"2023-11-01T00:00:00.000000Z","parent":null,"expires_at":null,
         "content_type":"application/json","size":7,"data":{"a":1}}}]}"#,
     ..endpoint("txn", Right::Body)
+};
+
+const BATCH: ApiEndpoint = ApiEndpoint {
+    summary: "Read or write many local keys in one request. Unlike in a transaction, each operation \
+              succeeds or fails by itself, and other nodes may show some writes before the rest.",
+    query: Some(schema_of::<batch::BatchQuery>),
+    headers: &[&IDEMPOTENCY_KEY, &RETRY, &AFTER_SEEN],
+    body: Some(Payload::json::<BatchBody<'_>>(
+        r#"{"operations":[{"put":{"key":"app/many","data":1},"expected":{"absent":true}},
+            {"delete":{"key":"app/none"}}]}"#,
+    )),
+    replies: &[Success::json::<BatchOutcome<'_>>(
+        "Each operation has a result or an error. The writes are durable.",
+    )
+    .with(&[&SEEN])],
+    errors: &[
+        &[Code::BadJson, Code::BodyTooLarge, Code::TooManyOperations],
+        &[Code::Syncing, Code::ReadOnly, Code::StorageFull],
+    ],
+    example: r#"{"results":[{"put":{"key":"app/many","uuid":"0d6a3c1e-8c0f-4e0e-a6f0-2f4f7f0c7d3b",
+        "timestamp":1700000000000002,"origin":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f",
+        "scope":"local"}},{"error":{"type":"urn:kvs:key_not_found","title":"Key not found",
+        "status":404,"detail":"no such key: app/none","code":"key_not_found"}}]}"#,
+    ..endpoint("batch", Right::Body)
 };
 
 const RANGE_TAG: Field = field(

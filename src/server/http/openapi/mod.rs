@@ -179,7 +179,7 @@ fn for_generators(definitions: Map<String, Value>) -> Map<String, Value> {
 /// Returns the group of operations that a route belongs to.
 fn tag(base: &str) -> &'static str {
     match base.split('/').nth(1).unwrap_or_default() {
-        "kv" | "touch" | "cas" | "txn" | "history" | "resolve" | "merge" => "keys",
+        "kv" | "touch" | "cas" | "txn" | "batch" | "history" | "resolve" | "merge" => "keys",
         "ls" | "scan" | "diff" | "watch" | "superseded" => "prefixes",
         "log" | "ack" | "complete" => "logs",
         "cluster" | "quorum" | "sites" => "cluster",

@@ -13,7 +13,7 @@ use httpdate::HttpDate;
 use serde::Serialize;
 use uuid::Uuid;
 
-pub(super) use problem::{PROBLEM_JSON, ProblemResponse};
+pub(super) use problem::{PROBLEM_JSON, ProblemResponse, describe};
 
 use crate::ops::{Consistency, Error, Seen};
 use kvs_client::api::Written;

@@ -49,44 +49,7 @@ impl ProblemResponse {
     }
 
     pub(in crate::http) fn body(&self) -> Vec<u8> {
-        let info = self.error.code.info();
-        let mut problem = Problem {
-            r#type: format!("urn:kvs:{}", info.name),
-            title: info.title.into(),
-            status: info.status,
-            detail: self.error.detail.as_ref().into(),
-            code: info.name.into(),
-            swapped: None,
-            current: None,
-            operation: self.error.operation,
-            failed: None,
-            fresh_uuid: None,
-            copies: None,
-            earliest: None,
-            keys: Vec::new(),
-            fields: Vec::new(),
-        };
-        match &self.error.extra {
-            Extra::Condition(failed) => {
-                let form = if failed.is_hidden { ContentForm::Hidden } else { self.form };
-                let current = failed.current.as_ref();
-                problem.current =
-                    Some(current.map(|(key, it)| envelope::of_current(key, it, form)));
-                if self.is_swap {
-                    problem.swapped = Some(false);
-                }
-                problem.failed = failed.test;
-            }
-            Extra::PatchOperation(index) => problem.failed = Some(*index),
-            Extra::Copies(copies) => problem.copies = Some(*copies),
-            Extra::Past(earliest, keys) => {
-                (problem.earliest, problem.keys) = (Some(earliest.rfc3339()), keys.to_vec());
-            }
-            Extra::Fields(fields) => problem.fields = fields.to_vec(),
-            Extra::FreshUuid(uuid) => problem.fresh_uuid = Some(*uuid),
-            _ => {}
-        }
-        serde_json::to_vec(&problem).unwrap_or_default()
+        serde_json::to_vec(&describe(&self.error, self.form, self.is_swap)).unwrap_or_default()
     }
 
     /// Attaches a denial or a failure to its response, for the logs and for `forward`.
@@ -126,6 +89,47 @@ impl IntoResponse for Error {
     fn into_response(self) -> Response {
         ProblemResponse::from(self).into_response()
     }
+}
+
+/// `form` and `is_swap` say how to show a failed condition.
+pub(in crate::http) fn describe(error: &Error, form: ContentForm, is_swap: bool) -> Problem<'_> {
+    let info = error.code.info();
+    let mut problem = Problem {
+        r#type: format!("urn:kvs:{}", info.name),
+        title: info.title.into(),
+        status: info.status,
+        detail: error.detail.as_ref().into(),
+        code: info.name.into(),
+        swapped: None,
+        current: None,
+        operation: error.operation,
+        failed: None,
+        fresh_uuid: None,
+        copies: None,
+        earliest: None,
+        keys: Vec::new(),
+        fields: Vec::new(),
+    };
+    match &error.extra {
+        Extra::Condition(failed) => {
+            let form = if failed.is_hidden { ContentForm::Hidden } else { form };
+            let current = failed.current.as_ref();
+            problem.current = Some(current.map(|(key, it)| envelope::of_current(key, it, form)));
+            if is_swap {
+                problem.swapped = Some(false);
+            }
+            problem.failed = failed.test;
+        }
+        Extra::PatchOperation(index) => problem.failed = Some(*index),
+        Extra::Copies(copies) => problem.copies = Some(*copies),
+        Extra::Past(earliest, keys) => {
+            (problem.earliest, problem.keys) = (Some(earliest.rfc3339()), keys.to_vec());
+        }
+        Extra::Fields(fields) => problem.fields = fields.to_vec(),
+        Extra::FreshUuid(uuid) => problem.fresh_uuid = Some(*uuid),
+        _ => {}
+    }
+    problem
 }
 
 /// Returns the `WWW-Authenticate` header that RFC 6750, section 3 requires for this error.

@@ -2,6 +2,7 @@
 //! into a response. The doc comments on query fields appear in the API description.
 
 pub(super) mod admin;
+pub(super) mod batch;
 pub(super) mod cas;
 pub(super) mod cluster;
 pub(super) mod copies;

@@ -98,7 +98,7 @@ const ROUTES: &[Mistake] = &[
         "",
         "no_such_route",
         "no route matches `/`; the routes are `/kv/{key}`, `/touch/{key}`, `/cas/{key}`, \
-         `/txn`, `/copies`, `/log/{prefix}`, `/ack`, `/complete/{prefix}`, \
+         `/txn`, `/batch`, `/copies`, `/log/{prefix}`, `/ack`, `/complete/{prefix}`, \
          `/ls/{prefix}`, `/scan/{prefix}`, `/diff/{prefix}`, `/history/{key}`, \
          `/superseded/{prefix}`, `/resolve/{key}`, `/merge`, \
          `/watch/{prefix}`, `/rollout/{prefix}`, `/rollouts`, `/cluster`, `/cluster/sync`, \

@@ -18,7 +18,7 @@ use kvs_core::proto::quorum::STRONG_VALUE_BYTES_MAX;
 use kvs_store::feed::FeedPosition;
 use kvs_store::{Entry, PastError, StorageError, WriteError};
 
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{detail}")]
 pub(crate) struct Error {
     pub(crate) code: Code,
@@ -34,7 +34,7 @@ pub(crate) struct Error {
 }
 
 /// What some errors carry besides their message.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) enum Extra {
     None,
     Condition(Box<FailedCondition>),
@@ -60,7 +60,7 @@ pub(crate) enum Extra {
     Cause(String),
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct FailedCondition {
     /// The live value, if there is one.
     pub(crate) current: Option<(Key, Entry)>,

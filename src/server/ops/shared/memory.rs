@@ -28,6 +28,8 @@ pub(in crate::ops) const CONTENT_FACTOR: usize = 3;
 pub(in crate::ops) const ITEM_BYTES_MAX: usize = 8 << 10;
 /// The maximum size of a revision or `get` result without its key and value.
 pub(in crate::ops) const REVISION_BYTES_MAX: usize = 2 << 10;
+/// In the worst case, JSON escapes each byte of a key as six characters.
+pub(in crate::ops) const KEY_TEXT_FACTOR: usize = 6;
 
 /// Extra memory needed to parse a JSON body, as a multiple of its size.
 const PARSING_FACTOR: usize = 2;

@@ -48,7 +48,10 @@ impl Store {
     }
 
     /// The blocking version of [`Self::get`].
-    fn get_now(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn get_now(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
         let live = self.shared.live_with_value(key)?;
         Ok(live.map(|(stored, body)| Entry { header: stored.header, body: Some(body) }))
     }
@@ -58,11 +61,17 @@ impl Store {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub async fn peek(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
-        self.read_key(key, |shared, key| {
-            let found = shared.live_record(key)?.map(|it| shared.with_small_value(key, it));
-            Ok(found.transpose()?.map(Stored::into_entry))
-        })
-        .await
+        let key = key.clone();
+        self.read(move |store| store.peek_now(&key)).await
+    }
+
+    /// The blocking version of [`Self::peek`].
+    ///
+    /// # Errors
+    /// Fails on a storage error or damaged data.
+    pub fn peek_now(&self, key: &Key) -> Result<Option<Entry>, StorageError> {
+        let found = self.shared.live_record(key)?.map(|it| self.shared.with_small_value(key, it));
+        Ok(found.transpose()?.map(Stored::into_entry))
     }
 
     /// Returns when a key that was found absent lost its value, if this node has a record of it. If

@@ -9,6 +9,7 @@
 #![expect(clippy::disallowed_methods, reason = "keys are written here")]
 
 mod admit;
+mod batch;
 mod strong;
 mod swap_queues;
 #[cfg(test)]
@@ -23,6 +24,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::OwnedMutexGuard;
 
 pub(in crate::ops) use admit::AdmitSites;
+pub(in crate::ops) use batch::LocalWrites;
 pub(in crate::ops) use swap_queues::SwapQueues;
 pub(in crate::ops) use txn::{AnsweredTxn, CommittedTxn, WAITING_CONTENT_BYTES, returns_values};
 

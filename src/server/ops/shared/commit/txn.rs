@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Commit, Context, check_not_head, strong};
 use crate::ops::shared::memory::{
-    self, CONTENT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit,
+    self, CONTENT_FACTOR, KEY_TEXT_FACTOR, REVISION_BYTES_MAX, Reserved, ResponsePermit,
 };
 use crate::ops::shared::strong::redact_keys;
 use crate::ops::{Caller, Error, Ops, Seen};
@@ -19,8 +19,6 @@ use kvs_store::{
 pub(in crate::ops) const WAITING_CONTENT_BYTES: usize = 64 << 10;
 /// The maximum size of a write's result without its key.
 const WRITTEN_BYTES_MAX: usize = 256;
-/// In the worst case, JSON escapes each byte of a key as six characters.
-const KEY_TEXT_FACTOR: usize = 6;
 
 impl Commit<Result<TxnDone, QuorumError>> for Txn {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
