@@ -1,6 +1,7 @@
 //! How commands talk to a node. [`kvs_client::interactive`] decides on retries and failover, and this
 //! module adds the timeouts and the messages of the command line.
 
+mod batch;
 mod copies;
 mod options;
 mod rejection;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use reqwest::header::{CONTENT_TYPE, TRANSFER_ENCODING};
 use reqwest::{Method, Response};
 
+pub(crate) use self::batch::BATCH_KEYS_MAX;
 pub(crate) use self::copies::CopiesOption;
 pub(crate) use self::options::ClientOptions;
 use self::rejection::read_rejection;

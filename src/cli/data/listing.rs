@@ -45,6 +45,10 @@ pub(crate) struct ConsistencyOption {
 }
 
 impl ConsistencyOption {
+    pub(crate) fn asks_voters(&self) -> bool {
+        self.consistency.as_deref() == Some("quorum")
+    }
+
     /// Appends the parameter to `path`, which may already have a query string.
     pub(crate) fn append_to(&self, path: String) -> String {
         let Some(consistency) = &self.consistency else { return path };

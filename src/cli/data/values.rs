@@ -13,13 +13,17 @@ use uuid::Uuid;
 use super::listing::{AtOption, ConsistencyOption};
 use super::write::{
     Retry, TtlArg, TtlOption, TypeOptions, WaitOption, parse_uuid, read_json, send_and_describe,
-    send_write, warn_if_written,
+    send_write, warn_if_written, written_line,
 };
-use crate::client::{Client, CopiesOption, LONG_TIMEOUT, NodeRequest, key_path, prefix_path};
+use crate::client::{
+    BATCH_KEYS_MAX, Client, CopiesOption, LONG_TIMEOUT, NodeRequest, key_path, prefix_path,
+};
 use crate::error::{CliError, Result};
 use crate::output::Output;
+use crate::output::envelope::EnvelopeExt as _;
 use crate::print_error;
 use crate::words::{count, parse_duration};
+use kvs_client::api::batch::BatchResult;
 use kvs_client::api::{Envelope, Erased, Written};
 use kvs_core::model::{Key, Prefix, duration};
 
@@ -80,7 +84,7 @@ pub(crate) struct Put {
 
 #[derive(Debug, Args)]
 pub(crate) struct Del {
-    /// Keys, e.g. `app/name`. They are deleted one by one; use `kvs txn` to do it atomically
+    /// Keys, e.g. `app/name`. Each is deleted by itself; use `kvs txn` to do it atomically
     #[arg(value_name = "KEY", value_parser = Key::parse, required_unless_present = "prefix")]
     keys: Vec<Key>,
     /// Delete only if the current version has this UUID
@@ -106,42 +110,81 @@ pub(crate) struct Del {
     wait: WaitOption,
 }
 
-/// Runs `action` on each key. Like `cat` and `rm`, it continues past missing keys and then fails.
-/// It also continues past a write that lacks its copies, and a key whose past is unknown.
-async fn for_each_key(
-    keys: &[Key],
-    out: &mut Output<'_>,
-    action: impl AsyncFn(&Key, &mut Output<'_>) -> Result,
-) -> Result {
-    let mut status = 0;
-    for key in keys {
-        match action(key, out).await {
-            Err(error)
-                if keys.len() > 1
-                    && matches!(
-                        error.code(),
-                        "key_not_found" | "too_few_copies" | "past_unknown"
-                    ) =>
-            {
-                // A closed pipe must not hide this failure.
-                let _ = out.flush();
-                print_error(&error, out.format());
-                status = status.max(error.exit_code());
-            }
-            done => done?,
-        }
+/// The exit status of a command that, like `cat` and `rm`, continues past some failures.
+struct KeyFailures {
+    has_several_keys: bool,
+    status: u8,
+}
+
+impl KeyFailures {
+    fn of(keys: &[Key]) -> Self {
+        Self { has_several_keys: keys.len() > 1, status: 0 }
     }
-    if status == 0 { Ok(()) } else { Err(CliError::Exit(status)) }
+
+    /// Continues past a missing key, a write that lacks its copies, and a key whose past is unknown.
+    fn check(&mut self, result: Result, out: &mut Output<'_>) -> Result {
+        let Err(error) = result else { return Ok(()) };
+        let is_minor = matches!(error.code(), "key_not_found" | "too_few_copies" | "past_unknown");
+        if !(self.has_several_keys && is_minor) {
+            return Err(error);
+        }
+        self.report(&error, out);
+        Ok(())
+    }
+
+    fn report(&mut self, error: &CliError, out: &mut Output<'_>) {
+        // A closed pipe must not hide this failure.
+        let _ = out.flush();
+        print_error(error, out.format());
+        self.status = self.status.max(error.exit_code());
+    }
+
+    fn verdict(self) -> Result {
+        if self.status == 0 { Ok(()) } else { Err(CliError::Exit(self.status)) }
+    }
+}
+
+/// Splits `keys`, in their order, into batches of local keys and keys that go alone.
+fn batches(keys: &[Key], may_batch: bool) -> impl Iterator<Item = &[Key]> {
+    let runs = keys.chunk_by(move |one, next| may_batch && !one.is_strong() && !next.is_strong());
+    runs.flat_map(|run| run.chunks(BATCH_KEYS_MAX))
 }
 
 pub(crate) async fn get_all(client: &Client, args: &Get, out: &mut Output<'_>) -> Result {
-    let keys = &args.keys;
+    let Get { keys, at, wait, consistency } = args;
     let needs_newline = keys.len() > 1 && !out.is_json() && !out.is_terminal();
-    for_each_key(keys, out, async |key, out| {
-        get(client, key, args, out).await?;
-        if needs_newline { out.line("") } else { Ok(()) }
-    })
-    .await
+    let mut failures = KeyFailures::of(keys);
+    let is_plain = at.at.is_none() && wait.wait.is_none() && !consistency.asks_voters();
+    for keys in batches(keys, is_plain) {
+        let found =
+            if keys.len() > 1 { client.get_batch(keys, !out.is_json()).await? } else { None };
+        let mut found = found.into_iter().flatten();
+        for key in keys {
+            let shown = match found.next() {
+                Some(BatchResult::Get(envelope)) => print_value(client, &envelope, out),
+                Some(BatchResult::Error(problem)) if problem.code == "key_not_found" => {
+                    Err(client.explain((&*problem).into()))
+                }
+                // A value that the batch had no room for can still be read alone.
+                _ => get(client, key, args, out).await,
+            };
+            let shown = shown.and_then(|()| if needs_newline { out.line("") } else { Ok(()) });
+            failures.check(shown, out)?;
+        }
+    }
+    failures.verdict()
+}
+
+fn print_value(client: &Client, envelope: &Envelope<'_>, out: &mut Output<'_>) -> Result {
+    if out.is_json() {
+        return out.json(&serde_json::to_vec(envelope).unwrap_or_default());
+    }
+    let value = envelope.bytes().ok_or_else(|| client.bad_response("it has no value"))?;
+    if out.is_terminal() {
+        out.text_value(value, envelope.content_type.as_deref().unwrap_or_default())
+    } else {
+        out.raw(value)
+    }
 }
 
 async fn get(client: &Client, key: &Key, args: &Get, out: &mut Output<'_>) -> Result {
@@ -184,13 +227,41 @@ pub(crate) async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Re
     if args.keys.len() > 1 && args.if_uuid.is_some() {
         return Err(CliError::usage("--if-uuid can only be used with a single key"));
     }
-    for_each_key(&args.keys, out, async |key, out| {
-        let request =
-            NodeRequest::write_key(Method::DELETE, &args.wait.append_to(key_path("kv", key)), key);
-        let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
-        send_write(client, request, args.wait, "deleted", out).await
-    })
-    .await
+    let mut failures = KeyFailures::of(&args.keys);
+    for keys in batches(&args.keys, args.wait.wait.is_none()) {
+        if keys.len() > 1
+            && let (Some(results), copied) = client.delete_batch(keys, args.retry.uuid).await?
+        {
+            // The verdicts come first, because a closed pipe counts as success.
+            let mut shown = Ok(());
+            for result in results {
+                if let BatchResult::Delete(written) = result {
+                    shown = shown.and_then(|()| print_delete(&written, out));
+                } else {
+                    failures.report(&client.explain_result(&result), out);
+                }
+            }
+            failures.check(copied, out)?;
+            if shown.is_err() {
+                return failures.verdict().and(shown);
+            }
+            continue;
+        }
+        for key in keys {
+            let path = args.wait.append_to(key_path("kv", key));
+            let request = NodeRequest::write_key(Method::DELETE, &path, key);
+            let request = request.if_uuid(args.if_uuid).uuid(args.retry.uuid);
+            failures.check(send_write(client, request, args.wait, "deleted", out).await, out)?;
+        }
+    }
+    failures.verdict()
+}
+
+fn print_delete(written: &Written<'_>, out: &mut Output<'_>) -> Result {
+    if out.is_json() {
+        return out.json(&serde_json::to_vec(written).unwrap_or_default());
+    }
+    out.text_only(&written_line(&format!("deleted {}", written.key), written, out))
 }
 
 async fn del_prefix(client: &Client, prefix: &Prefix, all: bool, out: &mut Output<'_>) -> Result {

@@ -360,17 +360,19 @@ pub(crate) async fn send_and_describe(
     };
     let (body, copied) = client.finish_write(response).await?;
     let written = client.parse(&body)?;
-    let start = describe(&written);
+    let line = written_line(&describe(&written), &written, out);
+    // The verdict comes first, because a closed pipe counts as success.
+    copied.and(out.json_or_text(&body, &line))
+}
+
+/// Describes a new version, after the words at the `start`.
+pub(crate) fn written_line(start: &str, written: &Written<'_>, out: &Output<'_>) -> String {
     let Written { uuid, timestamp, expires_at, .. } = written;
-    let expires = expires_at.map(|at| match out.relative_time(&at) {
+    let expires = expires_at.as_ref().map_or_default(|at| match out.relative_time(at) {
         Some(relative) => format!("  expires {relative}"),
         None => format!("  expires={at}"),
     });
-    let expires = expires.unwrap_or_default();
-    // The verdict comes first, because a closed pipe counts as success.
-    copied.and(
-        out.json_or_text(&body, &format!("{start}  uuid={uuid}  timestamp={timestamp}{expires}")),
-    )
+    format!("{start}  uuid={uuid}  timestamp={timestamp}{expires}")
 }
 
 /// Prints the `warning` about a write, unless the write has failed.

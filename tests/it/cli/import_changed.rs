@@ -37,7 +37,7 @@ async fn only_files_with_other_bytes_or_another_type_are_written() {
         file(name, b"12");
     }
     assert_eq!(import(&node, dir, ""), counts(8, 0));
-    let writes = async || node.client.metric("kvs_http_requests_total", &[("method", "PUT")]).await;
+    let writes = async || node.client.metric("kvs_store_writes_total", &[("kind", "write")]).await;
     let fingerprint = node.client.fingerprint().await;
     assert_eq!(import(&node, dir, ""), counts(0, 8));
     assert_eq!(writes().await, 8);

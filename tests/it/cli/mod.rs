@@ -1,6 +1,7 @@
 //! Black-box tests of the command line.
 
 mod absence;
+mod batches;
 pub mod commands;
 mod conflicts;
 mod deploy;

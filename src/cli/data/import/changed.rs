@@ -9,7 +9,9 @@ use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_
 use crate::data::lines::{ImportLine, ImportedLifetime};
 use crate::data::write::TtlOption;
 use crate::error::Result;
+use crate::output::envelope::EnvelopeExt as _;
 use crate::output::format_size;
+use kvs_client::api::Envelope;
 use kvs_core::model::Timestamp;
 
 const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
@@ -42,6 +44,25 @@ pub(super) async fn compare(client: &Client, record: &ImportLine) -> Result<Mism
     if !has_value(client, response, record).await? {
         return Ok(Mismatch::Value);
     }
+    Ok(compare_lifetime(record, expires_at, || etag))
+}
+
+/// Like [`compare`], with a value that has been read already.
+pub(super) fn compare_with(current: &Envelope<'_>, record: &ImportLine) -> Mismatch {
+    if current.bytes() != Some(&*record.value)
+        || current.content_type.as_deref() != Some(record.content_type.as_str())
+    {
+        return Mismatch::Value;
+    }
+    let expires_at = current.expiry().and_then(Timestamp::from_rfc3339);
+    compare_lifetime(record, expires_at, || format!("\"{}\"", current.uuid))
+}
+
+fn compare_lifetime(
+    record: &ImportLine,
+    expires_at: Option<Timestamp>,
+    etag: impl FnOnce() -> String,
+) -> Mismatch {
     let has_lifetime = match record.life {
         ImportedLifetime::Endless => expires_at.is_none(),
         ImportedLifetime::Until(wanted) => {
@@ -51,7 +72,7 @@ pub(super) async fn compare(client: &Client, record: &ImportLine) -> Result<Mism
         // A TTL counts from each import, or a value that never changes would expire.
         ImportedLifetime::Ttl(TtlOption::For(_)) => false,
     };
-    Ok(if has_lifetime { Mismatch::None } else { Mismatch::Lifetime(etag) })
+    if has_lifetime { Mismatch::None } else { Mismatch::Lifetime(etag()) }
 }
 
 /// Compares a response with the record chunk by chunk, and stops at the first difference.

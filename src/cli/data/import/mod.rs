@@ -1,11 +1,13 @@
 //! The `import` command, which loads a directory tree or an export using ordinary writes.
 //!
-//! Writes run concurrently, except that writes to the same key stay in order so that the last line
-//! wins. The import stops at the first error without rolling back, and is safe to run again.
+//! It works in rounds of different keys, so that the last line for a key wins. A round's small
+//! values share a [`batch`], and the others get a request each. The import stops at the first error without rolling back, and is safe to run again.
 
+mod batch;
 mod changed;
 pub(crate) mod ignored;
 mod prune;
+mod rounds;
 pub(crate) mod source;
 pub(crate) mod tree;
 pub(crate) mod unicode;
@@ -18,9 +20,10 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use serde_json::json;
-use tokio::sync::mpsc;
 
+use self::batch::Next;
 use self::changed::Mismatch;
+use self::rounds::Rounds;
 use self::source::{InputPosition, SourceEvent};
 use super::changes;
 use super::lines::ImportLine;
@@ -33,13 +36,11 @@ use crate::output::{Counter, Output, format_size};
 use crate::words::count;
 use kvs_client::api::manifest::is_head;
 use kvs_client::api::{Base64, TxnOutcome, Written};
-use kvs_core::model::{Key, Prefix, Timestamp};
+use kvs_core::model::{Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 
-/// Maximum number of writes in flight.
+/// Maximum number of requests in flight.
 const WRITES_MAX: usize = 64;
-/// Maximum total size of the values in flight. A single larger value is sent on its own.
-const WRITE_BYTES_MAX: usize = 32 << 20;
 /// Skipped entries beyond this number are counted but not listed.
 const SKIPPED_LINES_MAX: usize = 20;
 
@@ -135,10 +136,11 @@ pub(crate) async fn import(
             undo = changes::undo_command(client, prefix).await.ok();
         }
     }
+    let rounds = Rounds::new(found);
     let tally = if args.dry_run {
-        dry_run(client, clock, args, found, out).await?
+        dry_run(client, clock, args, rounds, out).await?
     } else {
-        store_all(client, clock, args, found).await
+        store_all(client, clock, args, rounds).await
     };
     let ImportTally { stored, kept, skipped, reasons, failure } = tally;
     for reason in &reasons {
@@ -199,6 +201,14 @@ enum ImportOutcome {
     Expired(Timestamp),
 }
 
+impl ImportOutcome {
+    /// For a key that is as it should be. Without `--changed`, only a retry compares, and finds what
+    /// its first attempt has stored.
+    fn of_equal(args: &Import) -> Self {
+        if args.changed { Self::Kept } else { Self::Stored }
+    }
+}
+
 /// Running totals for an import.
 #[derive(Default)]
 struct ImportTally {
@@ -227,6 +237,15 @@ impl ImportTally {
         }
     }
 
+    /// Ends the import at the first of the `places`.
+    fn stopped_at_first(
+        self,
+        places: impl IntoIterator<Item = InputPosition>,
+        cause: CliError,
+    ) -> Self {
+        Self { failure: places.into_iter().next().map(|place| (place, cause)), ..self }
+    }
+
     fn skip(&mut self, reason: String) {
         self.skipped += 1;
         if self.reasons.len() < SKIPPED_LINES_MAX {
@@ -249,33 +268,45 @@ async fn dry_run(
     client: &Client,
     clock: &Clock,
     args: &Import,
-    mut found: mpsc::Receiver<SourceEvent>,
+    mut rounds: Rounds,
     out: &mut Output<'_>,
 ) -> Result<ImportTally> {
     let mut tally = ImportTally::default();
-    while tally.failure.is_none()
-        && let Some(entry) = found.recv().await
-    {
-        let Some((place, record)) = tally.accept(entry) else { continue };
-        if let Err(at) = record.life.remaining(clock) {
-            tally.add(place, Ok(ImportOutcome::Expired(at)));
-            continue;
-        }
+    while let Some((places, records)) = rounds.next(&mut tally).await {
+        let mut known = Ok(Vec::new());
         if args.changed {
-            let compare = async || changed::compare(client, &record).await;
-            match with_retries(compare).await {
-                Ok(Mismatch::Lifetime(_) | Mismatch::Value) => {}
-                result => {
-                    tally.add(place, result.map(|_| ImportOutcome::Kept));
+            known = with_retries(async || batch::compare(client, &records).await).await;
+        }
+        let mut known = match known {
+            Ok(known) => known.into_iter(),
+            Err(error) => return Ok(tally.stopped_at_first(places, error)),
+        };
+        for (place, record) in places.into_iter().zip(records) {
+            let known = known.next().flatten();
+            if let Err(at) = record.life.remaining(clock) {
+                tally.add(place, Ok(ImportOutcome::Expired(at)));
+                continue;
+            }
+            let mismatch = match known {
+                Some(mismatch) => Ok(mismatch),
+                None if args.changed => {
+                    with_retries(async || changed::compare(client, &record).await).await
+                }
+                None => Ok(Mismatch::Value),
+            };
+            match mismatch {
+                Ok(Mismatch::Lifetime(_) | Mismatch::Value) => tally.stored += 1,
+                Ok(Mismatch::None) => {
+                    tally.kept += 1;
                     continue;
                 }
+                Err(error) => return Ok(tally.stopped_at_first([place], error)),
             }
-        }
-        tally.stored += 1;
-        // Pruning has a preview of its own.
-        if args.prune.is_none() {
-            let size = format_size(record.value.len() as u64);
-            out.text_only(&format!("{}  {size}  {}", record.key, record.content_type))?;
+            // Pruning has a preview of its own.
+            if args.prune.is_none() {
+                let size = format_size(record.value.len() as u64);
+                out.text_only(&format!("{}  {size}  {}", record.key, record.content_type))?;
+            }
         }
     }
     Ok(tally)
@@ -286,50 +317,42 @@ async fn store_all(
     client: &Client,
     clock: &Clock,
     args: &Import,
-    mut found: mpsc::Receiver<SourceEvent>,
+    mut rounds: Rounds,
 ) -> ImportTally {
     let mut tally = ImportTally::default();
     let counter = Counter::new("processed", "records");
-    let mut writes = FuturesUnordered::new();
-    // The key and value size of each write in flight.
-    let mut in_flight = BTreeMap::new();
-    let mut next: Option<(InputPosition, ImportLine)> = None;
-    loop {
-        let running = tally.failure.is_none();
-        if running
-            && let Some((place, record)) = next.take_if(|(_, record)| has_room(&in_flight, record))
-        {
-            let key = record.key.clone();
-            in_flight.insert(key.clone(), record.value.len());
-            writes.push(async move {
-                // A retry stores the same value. But under strong/, it could undo a swap that has
-                // built on the first write.
-                let attempt = async || match store(client, clock, args, &record).await {
-                    Err(error) if key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
-                    stored => stored.map(Ok),
-                };
-                let outcome = with_retries(attempt).await.flatten();
-                (key, place, outcome)
-            });
-        }
-        tokio::select! {
-            biased;
-            Some((key, place, outcome)) = writes.next() => {
-                in_flight.remove(&key);
-                tally.add(place, outcome);
-                counter.set(tally.stored + tally.kept);
+    while let Some((places, records)) = rounds.next(&mut tally).await {
+        let steps = match batch::store(client, clock, args, &records).await {
+            Ok(steps) => steps,
+            Err(error) => return tally.stopped_at_first(places, error),
+        };
+        let mut alone = Vec::new();
+        for ((place, record), next) in places.into_iter().zip(&records).zip(steps) {
+            match next {
+                Next::Done(outcome) => tally.add(place, Ok(outcome)),
+                Next::Alone { compares } => alone.push((place, record, compares)),
             }
-            Some(entry) = found.recv(), if running && next.is_none() => next = tally.accept(entry),
-            else => return tally,
+        }
+        let mut waiting = alone.into_iter().map(|(place, record, compares)| async move {
+            // A retry stores the same value. But under strong/, it could undo a swap that has
+            // built on the first write.
+            let attempt = async || match store(client, clock, args, record, compares).await {
+                Err(error) if record.key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
+                stored => stored.map(Ok),
+            };
+            (place, with_retries(attempt).await.flatten())
+        });
+        let mut writes: FuturesUnordered<_> = waiting.by_ref().take(WRITES_MAX).collect();
+        let mut has_failed = false;
+        counter.set(tally.stored + tally.kept);
+        while let Some((place, outcome)) = writes.next().await {
+            has_failed |= outcome.is_err();
+            tally.add(place, outcome);
+            counter.set(tally.stored + tally.kept);
+            writes.extend(waiting.next().filter(|_| !has_failed));
         }
     }
-}
-
-fn has_room(in_flight: &BTreeMap<Key, usize>, record: &ImportLine) -> bool {
-    in_flight.is_empty()
-        || (in_flight.len() < WRITES_MAX
-            && in_flight.values().sum::<usize>() + record.value.len() <= WRITE_BYTES_MAX
-            && !in_flight.contains_key(&record.key))
+    tally
 }
 
 /// Writes one record, unless it has expired or the options say to keep the current value.
@@ -338,16 +361,17 @@ async fn store(
     clock: &Clock,
     args: &Import,
     record: &ImportLine,
+    compares: bool,
 ) -> Result<ImportOutcome> {
     let difference =
-        if args.changed { changed::compare(client, record).await? } else { Mismatch::Value };
+        if compares { changed::compare(client, record).await? } else { Mismatch::Value };
     // The time that the comparison took must not be added to the lifetime.
     let ttl = match record.life.remaining(clock) {
         Ok(ttl) => ttl,
         Err(at) => return Ok(ImportOutcome::Expired(at)),
     };
     match difference {
-        Mismatch::None => return Ok(ImportOutcome::Kept),
+        Mismatch::None => return Ok(ImportOutcome::of_equal(args)),
         _ if is_head(&record.key) => return store_head(client, args, record, ttl).await,
         Mismatch::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
             return Ok(ImportOutcome::Stored);

@@ -8,11 +8,13 @@ use std::io::{self, BufReader, Read};
 use std::path::Path;
 
 use serde::Deserialize;
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use uuid::Uuid;
 
 use super::Import;
 use super::tree::{WalkError, walk};
+use crate::client::BATCH_KEYS_MAX;
 use crate::data::lines::{ImportLine, numbered_lines, parse_end_marker};
 use crate::data::write::checked_file;
 use crate::error::{CliError, Result};
@@ -22,8 +24,10 @@ use kvs_core::model::text::{Decoded, without_mark};
 use kvs_core::model::{Key, NodeId, Prefix, SiteNumber, quoted};
 use kvs_server::ops::consul::is_reserved;
 
-/// Maximum number of records to read ahead.
-const READ_AHEAD_MAX: usize = 4;
+/// Maximum number of records to read ahead, which is enough for the next batch.
+const READ_AHEAD_MAX: usize = BATCH_KEYS_MAX;
+/// Only one larger value is read ahead.
+pub(super) const SMALL_BYTES_MAX: usize = 16 << 10;
 const UNTRUSTED: &str =
     "only a manifest whose `origin` is a member can be imported; run `kvs apply` for this prefix";
 
@@ -56,6 +60,25 @@ pub(super) enum SourceEvent {
     Failed(InputPosition, CliError),
 }
 
+/// The reader thread's end of the channel.
+struct EventSender {
+    events: mpsc::Sender<SourceEvent>,
+    runtime: Handle,
+}
+
+impl EventSender {
+    /// Fails if the import has stopped.
+    fn send(&self, event: SourceEvent) -> Result<(), String> {
+        let is_large =
+            matches!(&event, SourceEvent::Record(_, it) if it.value.len() > SMALL_BYTES_MAX);
+        if is_large {
+            // This waits until the channel is empty.
+            drop(self.runtime.block_on(self.events.reserve_many(READ_AHEAD_MAX)));
+        }
+        self.events.blocking_send(event).map_err(|closed| closed.to_string())
+    }
+}
+
 /// Opens a file, or standard input for `-`. Returns `None` for a directory.
 fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
     if path.as_os_str() == "-" {
@@ -69,7 +92,8 @@ fn open(path: &Path) -> Result<Option<Box<dyn Read + Send>>> {
 
 /// Starts the reader thread.
 pub(super) fn spawn_reader(args: &Import) -> Result<mpsc::Receiver<SourceEvent>> {
-    let (to, found) = mpsc::channel(READ_AHEAD_MAX);
+    let (events, found) = mpsc::channel(READ_AHEAD_MAX);
+    let to = EventSender { events, runtime: Handle::current() };
     let Import { from, prefix, private, first_line, .. } = args.clone();
     let needs_end = args.prune.is_some();
     match open(&from)? {
@@ -92,7 +116,7 @@ pub(super) fn spawn_reader(args: &Import) -> Result<mpsc::Receiver<SourceEvent>>
     Ok(found)
 }
 
-fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<SourceEvent>) {
+fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &EventSender) {
     for entry in walk(root, private) {
         let keyed = |record| with_prefix(prefix, decoded(record)?);
         let found = match entry.and_then(|it| keyed(it.record).map_err(WalkError::Entry)) {
@@ -109,7 +133,7 @@ fn read_tree(root: &Path, private: bool, prefix: &Prefix, to: &mpsc::Sender<Sour
                 CliError::Usage(why),
             ),
         };
-        if to.blocking_send(found).is_err() {
+        if to.send(found).is_err() {
             return;
         }
     }
@@ -130,7 +154,7 @@ fn read_lines(
     prefix: &Prefix,
     first: u64,
     needs_end: bool,
-    to: &mpsc::Sender<SourceEvent>,
+    to: &EventSender,
 ) {
     let read = for_each_record(input, from, first, needs_end, |line, text| {
         let record = with_prefix(prefix, ImportLine::parse(text)?)?;
@@ -142,14 +166,11 @@ fn read_lines(
         } else {
             SourceEvent::Record(InputPosition { name, line: Some(line) }, record)
         };
-        to.blocking_send(found).map_err(|closed| closed.to_string())
+        to.send(found)
     });
     if let Err((line, problem)) = read {
         // This only fails if the import has already stopped.
-        let _ = to.blocking_send(SourceEvent::Failed(
-            InputPosition::line(line),
-            CliError::Usage(problem),
-        ));
+        let _ = to.send(SourceEvent::Failed(InputPosition::line(line), CliError::Usage(problem)));
     }
 }
 
