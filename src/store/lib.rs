@@ -72,7 +72,7 @@ pub use api::sites::{HubSide, SharedRanges, SiteSide};
 pub use api::system::StoredSystemSet;
 pub use api::votes::Votes;
 pub use api::votes::propose::{Decision, StrongAttempt};
-pub use api::votes::replica::ReplicaPage;
+pub use api::votes::replica::{ReplicaPage, ReplicaValue};
 pub use api::{Maintenance, Store, audit, backup, feed};
 pub use clocks::{ClockReading, ClockVote, VoterTime};
 #[cfg(any(test, feature = "test-util"))]

@@ -12,7 +12,8 @@
 //! it has seen; see "Replicas" in `DESIGN.md`.
 //!
 //! If the replica cannot be used in this way, the list asks which registers have keys under the
-//! prefix, and reads all of those registers from the quorum.
+//! prefix, and reads all of those registers from the quorum. It always does that for the keys of
+//! groups, because a replica can have one half of a transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,11 +29,15 @@ use kvs_core::model::{Key, TextPrefix};
 use kvs_core::proto::quorum::{
     ConfigId, Register, RequestKind, VoterConfig, VoterReply, VoterRequest,
 };
-use kvs_store::{Entry, QuorumView, ReadyFor, ReplicaPage, Selection};
+use kvs_store::{Entry, QuorumView, ReadyFor, ReplicaPage, ReplicaValue, Selection};
 
 /// A replica that is behind in more registers is not worth using. Most of those would be read in
 /// vain, because they have no key under the prefix.
 const UNSEEN_MAX: usize = 256;
+/// Reading up to this many keys from the quorum costs no more than checking the replica.
+const FEW_KEYS: usize = 8;
+/// The keys of all groups start with this.
+const GROUPS: &str = "strong/@";
 
 /// See [`Quorum::pages`].
 pub type Pages<'a> = BoxStream<'a, Result<ListPage, QuorumError>>;
@@ -77,28 +82,88 @@ impl Quorum {
         let after = after.filter(|key| key.as_str() >= prefix.as_str());
         self.0.count_outcome("list", self.0.list(prefix, after).await)
     }
+
+    /// Like [`Self::read`] for each of the strong `keys`, which may be many. They are no snapshot.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn read_each(&self, keys: Vec<Key>) -> Result<Pages<'_>, QuorumError> {
+        let shared = &*self.0;
+        let mut replica = None;
+        if keys.len() > FEW_KEYS {
+            let view = shared.await_founding(shared.clock.instant() + shared.timeout).await?;
+            let unseen = shared.check_replica(&view).await;
+            replica = unseen.map(|unseen| Arc::new((view.config, unseen)));
+        }
+        let read = move |key: Key| {
+            let replica = replica.clone();
+            async move {
+                let mut value = ReplicaValue::Doubtful;
+                if let Some((config, unseen)) = replica.as_deref()
+                    && let register = config.register(&key)
+                    && !unseen.contains(&register)
+                {
+                    let now = shared.latest_clock(config);
+                    value = shared.store.votes().replica_value(config, (&key, register), now).await;
+                }
+                let entry = match value {
+                    ReplicaValue::Absent => None,
+                    ReplicaValue::Live(entry) => Some(entry),
+                    ReplicaValue::Doubtful => Box::pin(self.read(&key)).await?,
+                };
+                Ok(ListPage::from(Vec::from_iter(entry.map(|entry| (key, entry)))))
+            }
+        };
+        Ok(stream::iter(keys).map(read).buffer_unordered(REGISTERS_AT_ONCE).boxed())
+    }
+}
+
+fn is_among_groups(text: &str) -> bool {
+    text.starts_with(GROUPS)
 }
 
 impl QuorumShared {
     async fn list(&self, prefix: TextPrefix, after: Option<Key>) -> Result<Pages<'_>, QuorumError> {
         let deadline = self.clock.instant() + self.timeout;
         let view = self.await_founding(deadline).await?;
-        let select = Selection::Starting(prefix.clone());
-        let select = move |register| (register, select.clone());
-        // A replica can have one half of a transaction.
-        if !prefix.may_cover_groups()
-            && self.store.check_readiness(ReadyFor::FullCopy, *self.syncing.borrow()).is_ok()
-            && let Ok(Some(unseen)) =
-                timeout(self.timeout / HANG_DIVISOR, self.find_stale_registers(&view)).await
-            && unseen.len() <= UNSEEN_MAX
+        if !is_among_groups(prefix.as_str())
+            && let Some(unseen) = self.check_replica(&view).await
         {
-            let reads = self.read_all(unseen.iter().copied().map(select).collect());
+            let reads = self.read_starting(&prefix, unseen.iter().copied()).map_ok(|mut page| {
+                // The groups are read later, and two reads of one could differ.
+                page.values.retain(|(key, _)| !is_among_groups(key.as_str()));
+                page
+            });
             return Ok(reads
                 .chain(self.read_replica(view.config, (prefix, after), unseen))
                 .boxed());
         }
+        self.read_registers(prefix, deadline).await
+    }
+
+    /// Returns the registers for which this node's replica will not do, or `None` if it is of no use.
+    async fn check_replica(&self, view: &QuorumView) -> Option<BTreeSet<Register>> {
+        self.store.check_readiness(ReadyFor::FullCopy, *self.syncing.borrow()).ok()?;
+        let unseen = timeout(self.timeout / HANG_DIVISOR, self.find_stale_registers(view)).await;
+        unseen.ok().flatten().filter(|unseen| unseen.len() <= UNSEEN_MAX)
+    }
+
+    /// Reads all of `prefix` from the quorum.
+    async fn read_registers(
+        &self,
+        prefix: TextPrefix,
+        deadline: Instant,
+    ) -> Result<Pages<'_>, QuorumError> {
         let registers = self.find_registers(&prefix, deadline).await?;
-        Ok(self.read_all(registers.into_iter().map(select).collect()))
+        Ok(self.read_starting(&prefix, registers.into_iter()))
+    }
+
+    fn read_starting(
+        &self,
+        prefix: &TextPrefix,
+        registers: impl Iterator<Item = Register>,
+    ) -> Pages<'_> {
+        self.read_all(registers.map(|it| (it, Selection::Starting(prefix.clone()))).collect())
     }
 
     fn read_all(&self, reads: Vec<(Register, Selection)>) -> Pages<'_> {
@@ -110,23 +175,38 @@ impl QuorumShared {
             .boxed()
     }
 
+    /// Goes through the replica in the order of its keys. When it gets to the groups, it reads all of
+    /// those from the quorum.
     fn read_replica(
         &self,
         config: Arc<VoterConfig>,
         (prefix, after): (TextPrefix, Option<Key>),
         skipped: BTreeSet<Register>,
     ) -> Pages<'_> {
-        let pages = stream::unfold(Some(after), move |after: Option<Option<Key>>| {
+        let is_past_groups = |key: &Key| key.as_str() > GROUPS && !is_among_groups(key.as_str());
+        let lacks_groups = prefix.may_cover_groups() && !after.as_ref().is_some_and(is_past_groups);
+        let start = Some((after, lacks_groups));
+        let pages = stream::unfold(start, move |place: Option<(Option<Key>, bool)>| {
             let (config, prefix, skipped) = (config.clone(), prefix.clone(), skipped.clone());
             async move {
-                let (after, now) = (after?, self.latest_clock(&config));
+                let ((after, lacks_groups), now) = (place?, self.latest_clock(&config));
                 let range = (&prefix, after.as_ref());
+                let is_skipped = |key: &Key, register| {
+                    skipped.contains(&register) || is_among_groups(key.as_str())
+                };
                 let ReplicaPage { values, doubtful, next } =
-                    self.store.votes().list_replica(&config, range, &skipped, now).await;
+                    self.store.votes().list_replica(&config, range, is_skipped, now).await;
                 let select = |key| (config.register(&key), Selection::Key(key));
-                let reads = self.read_all(doubtful.into_iter().map(select).collect());
+                let mut reads = self.read_all(doubtful.into_iter().map(select).collect());
+                let is_before_groups = next.as_ref().is_some_and(|key| key.as_str() < GROUPS);
+                if lacks_groups && !is_before_groups {
+                    let deadline = self.clock.instant() + self.timeout;
+                    let groups = stream::once(self.read_registers(GROUPS.into(), deadline));
+                    reads = groups.try_flatten().chain(reads).boxed();
+                }
                 let page = ListPage { values, complete_to: next.clone() };
-                Some((reads.chain(stream::iter([Ok(page)])), next.map(Some)))
+                let place = next.map(|key| (Some(key), lacks_groups && is_before_groups));
+                Some((reads.chain(stream::iter([Ok(page)])), place))
             }
         });
         pages.flatten().boxed()

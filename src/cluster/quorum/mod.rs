@@ -287,6 +287,16 @@ impl Quorum {
         Ok(self.0.count_outcome("read", read)?.pop().map(|(_, entry)| entry))
     }
 
+    /// Like [`Self::read`], for a snapshot of some keys of one [group](Key::group). Leaves out those
+    /// without a value.
+    ///
+    /// # Errors
+    /// See [`QuorumError`].
+    pub async fn read_group(&self, keys: BTreeSet<Key>) -> Result<Vec<(Key, Entry)>, QuorumError> {
+        let first = first_of_group(keys.iter())?.clone();
+        self.0.count_outcome("read", self.0.read_keys(&first, keys).await)
+    }
+
     /// Writes a strong key, and returns once a majority has stored the write and this node's
     /// replica shows it. Dropping the future cancels it only if it has not been proposed yet.
     ///
@@ -327,10 +337,7 @@ impl Quorum {
         is_waiting: bool,
         author: Option<Arc<Author>>,
     ) -> Result<TxnDone, QuorumError> {
-        let first = txn.keys().next().cloned().ok_or(WriteError::StrongKey)?;
-        if first.group().is_none() || txn.keys().any(|key| key.group() != first.group()) {
-            return Err(WriteError::StrongKey.into());
-        }
+        let first = first_of_group(txn.keys())?.clone();
         if txn.is_read_only() {
             return self.0.count_outcome("read", self.read_only_txn(&first, txn, is_waiting).await);
         }
@@ -350,17 +357,13 @@ impl Quorum {
         if is_waiting {
             txn.failure.clear();
         }
-        let keys: BTreeSet<_> = txn.keys().cloned().collect();
-        if keys.iter().map(|key| key.as_bytes().len()).sum::<usize>() > REQUEST_BYTES_MAX {
-            return Err(WriteError::ContentTooLarge.into());
-        }
         let _place = if txn.compares_values() {
             let place = tokio::time::timeout(self.0.timeout, self.0.snapshots.acquire());
             Some(place.await.map_err(|_| WriteError::Overloaded)?)
         } else {
             None
         };
-        let values = self.0.read(|config| config.register(first), Selection::Keys(keys)).await?;
+        let values = self.0.read_keys(first, txn.keys().cloned().collect()).await?;
         let done = self.0.store.txn_on_values(txn, values).await?;
         if is_waiting && !done.failed.is_empty() {
             return Err(WriteError::NotYet(None).into());
@@ -402,6 +405,12 @@ impl Quorum {
         };
         self.0.count_outcome("write", result)
     }
+}
+
+/// Fails unless there are `keys`, and they are all in one group.
+fn first_of_group<'a>(mut keys: impl Iterator<Item = &'a Key>) -> Result<&'a Key, WriteError> {
+    let first = keys.next().filter(|key| key.group().is_some());
+    first.filter(|first| keys.all(|key| key.group() == first.group())).ok_or(WriteError::StrongKey)
 }
 
 impl QuorumShared {
@@ -521,6 +530,18 @@ impl QuorumShared {
             .into_iter()
             .map(|(key, Record { header, body })| (key, Entry { header, body: Some(body) }))
             .collect())
+    }
+
+    /// Reads `keys` from the register of the `first`.
+    async fn read_keys(
+        &self,
+        first: &Key,
+        keys: BTreeSet<Key>,
+    ) -> Result<Vec<(Key, Entry)>, QuorumError> {
+        if keys.iter().map(|key| key.as_bytes().len()).sum::<usize>() > REQUEST_BYTES_MAX {
+            return Err(WriteError::ContentTooLarge.into());
+        }
+        self.read(|config| config.register(first), Selection::Keys(keys)).await
     }
 
     async fn run_task(

@@ -316,7 +316,9 @@ impl Client {
         let (prefix, keys) = {
             let book = self.book();
             let group = book.groups[&request.generation].last().expect("it was drawn from one");
-            (group.prefix.clone(), group.keys.clone())
+            // All of `strong/` comes partly from the replica, and partly from the voters.
+            let is_wide = request.number.is_multiple_of(3);
+            (if is_wide { Prefix::strong() } else { group.prefix.clone() }, group.keys.clone())
         };
         let reads = keys.map(|key| self.request(request.generation, key, Operation::Get));
         let places = reads.each_ref().map(|read| self.book().begin(read));

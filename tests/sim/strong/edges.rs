@@ -265,13 +265,16 @@ fn a_long_list_takes_one_small_round() {
         let names: Vec<_> = (0..1100).map(|number| format!("strong/a/{number}")).collect();
         let puts = names.iter().map(|name| cluster.put(0, name, 1));
         futures_util::future::try_join_all(puts).await.expect("all are up");
+        cluster.put(0, LOCK, 1).await.expect("all are up");
         sleep(5 * SECOND).await;
-        for slot in [1, 3] {
+        // Only the group is read from the voters.
+        for (slot, prefix, grouped) in [(1, "strong/a/", 0), (3, "strong/a/", 0), (1, "strong/", 1)]
+        {
             // The first list learns all the counts, from each voter once it has been the quickest.
             let mut least = u64::MAX;
-            for _ in 0..5 {
+            for _ in 0..20 {
                 cluster.0.network().take_traffic(slot);
-                assert_eq!(cluster.list(slot, "strong/a/").await.len(), names.len());
+                assert_eq!(cluster.list(slot, prefix).await.len(), names.len() + grouped);
                 sleep(SECOND / 20).await;
                 least = least.min(cluster.0.network().take_traffic(slot).1.stream_bytes);
             }

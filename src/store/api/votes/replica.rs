@@ -19,11 +19,22 @@ const PAGE_BYTES_MAX: usize = 1 << 20;
 pub struct ReplicaPage {
     /// The values that the list can show.
     pub values: Vec<(Key, Entry)>,
-    /// The keys that have to be read from the quorum. Their records are orphans, have expired or
-    /// cannot be read.
+    /// The keys that are [doubtful](ReplicaValue::Doubtful).
     pub doubtful: Vec<Key>,
     /// The key to continue after, or `None` at the end.
     pub next: Option<Key>,
+}
+
+/// What this node's replica shows for a key.
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "most keys have a value, which is taken out at once")]
+pub enum ReplicaValue {
+    /// No record.
+    Absent,
+    /// A value that a list can show.
+    Live(Entry),
+    /// The key has to be read from the quorum. Its record is an orphan, is dead or cannot be read.
+    Doubtful,
 }
 
 impl Votes<'_> {
@@ -41,13 +52,12 @@ impl Votes<'_> {
         self.store.shared.reopenings.load(Ordering::SeqCst)
     }
 
-    /// Reads the next keys under `prefix` from this node's replica, except for those in the
-    /// `skipped` registers.
+    /// Reads the next keys under `prefix` from this node's replica, except for those that are skipped.
     pub async fn list_replica(
         self,
         config: &VoterConfig,
         (prefix, after): (&TextPrefix, Option<&Key>),
-        skipped: &BTreeSet<Register>,
+        is_skipped: impl Fn(&Key, Register) -> bool,
         now: Timestamp,
     ) -> ReplicaPage {
         let (keys, has_more) = self.state().keys.page(prefix, after);
@@ -55,25 +65,41 @@ impl Votes<'_> {
         let mut page =
             ReplicaPage { next, values: Vec::with_capacity(keys.len()), doubtful: Vec::new() };
         let mut bytes = 0;
-        for (key, register) in keys.into_iter().filter(|(_, it)| !skipped.contains(it)) {
-            // Cached records are read on this thread, as for a get, so let other tasks run in between.
-            tokio::task::coop::consume_budget().await;
-            match self.store.record(&key).await {
-                Ok(None) => {}
-                Ok(Some(Record { header, body }))
-                    if header.dot.actor == config.actor(register) && header.is_live(now) =>
-                {
-                    bytes += body.len();
-                    page.values.push((key.clone(), Entry { header, body: Some(body) }));
+        for (key, register) in keys.into_iter().filter(|(key, it)| !is_skipped(key, *it)) {
+            match self.replica_value(config, (&key, register), now).await {
+                ReplicaValue::Absent => {}
+                ReplicaValue::Live(entry) => {
+                    bytes += entry.content_bytes();
+                    page.values.push((key.clone(), entry));
                     if bytes >= PAGE_BYTES_MAX {
                         page.next = Some(key);
                         break;
                     }
                 }
-                Ok(Some(_)) | Err(_) => page.doubtful.push(key),
+                ReplicaValue::Doubtful => page.doubtful.push(key),
             }
         }
         page
+    }
+
+    /// Reads a key of `register` from this node's replica.
+    pub async fn replica_value(
+        self,
+        config: &VoterConfig,
+        (key, register): (&Key, Register),
+        now: Timestamp,
+    ) -> ReplicaValue {
+        // Cached records are read on this thread, as for a get, so let other tasks run in between.
+        tokio::task::coop::consume_budget().await;
+        match self.store.record(key).await {
+            Ok(None) => ReplicaValue::Absent,
+            Ok(Some(Record { header, body }))
+                if header.dot.actor == config.actor(register) && header.is_live(now) =>
+            {
+                ReplicaValue::Live(Entry { header, body: Some(body) })
+            }
+            Ok(Some(_)) | Err(_) => ReplicaValue::Doubtful,
+        }
     }
 
     /// Returns the registers that have a key in this node's replica, and a timestamp that no record
