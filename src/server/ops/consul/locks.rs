@@ -14,10 +14,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use uuid::Uuid;
 
 use super::item::{Item, expect_unchanged};
+use super::key_concurrency;
 use super::sessions::{ConsulSessionInfo, ConsulSessions};
 use super::swap::SwapOutcome::{Again, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
-use super::{KEYS_AT_ONCE, key_concurrency};
 use crate::ops::{Caller, Consistency, Error, Ops};
 use kvs_core::model::Key;
 use kvs_store::{Change, Lifetime};
@@ -45,13 +45,8 @@ impl<'a> Locks<'a> {
         items: &[Item],
         consistency: Consistency,
     ) -> Result<Vec<Key>, Error> {
-        let holders: BTreeSet<_> = items.iter().filter_map(|item| item.holder).collect();
-        let reads = stream::iter(holders).map(|id| self.sessions.read(id, consistency));
-        let mut reads = reads.buffer_unordered(KEYS_AT_ONCE);
-        let mut live = BTreeMap::new();
-        while let Some(found) = reads.next().await {
-            live.extend(found?.filter(ConsulSessionInfo::is_live).map(|info| (info.id, info)));
-        }
+        let holders = items.iter().filter_map(|item| item.holder).collect();
+        let live = self.sessions.live_among(holders, consistency).await?;
         let is_held = |id, key| {
             live.get(&id).is_some_and(|info| self.sessions.may_write(id, Some(info), key))
         };
@@ -67,6 +62,23 @@ impl<'a> Locks<'a> {
                 self.read_and_free(caller, &key).await.map(drop)
             })
             .await
+    }
+
+    /// Reads keys of one group from the majority at once. Leaves out the orphans, which have to be
+    /// [freed](Self::read_and_free) one by one.
+    pub(super) async fn read_group(
+        self,
+        keys: BTreeSet<Key>,
+    ) -> Result<BTreeMap<Key, Option<Item>>, Error> {
+        let mut found: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), None)).collect();
+        let values = self.ops.with_short_timeout(self.ops.node.quorum.read_group(keys)).await?;
+        let items: Vec<_> = values.into_iter().map(|(key, entry)| Item::of(key, entry)).collect();
+        let orphans = self.orphaned_keys(&items, Consistency::Quorum).await?;
+        found.extend(items.into_iter().map(|item| (item.key.clone(), Some(item))));
+        for key in &orphans {
+            found.remove(key);
+        }
+        Ok(found)
     }
 
     /// Reads a strong key from the majority, and frees it first if it is an orphan.

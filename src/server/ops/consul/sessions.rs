@@ -6,12 +6,15 @@
 //! The ids of one owner's sessions share a prefix, so they can be counted and listed as a range.
 //! For this purpose a whole site counts as one owner, because a site can make up any `sub`.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::KEYS_AT_ONCE;
 use super::blocking::{Indexed, QueryItem, ReadOptions, blocking_query};
 use super::swap::SwapOutcome::{self, Again, Done};
 use super::swap::{put_json, read_strong, reserved_key, swap_as_node, until_swapped};
@@ -320,6 +323,31 @@ impl<'a> ConsulSessions<'a> {
             Consistency::Quorum => read_strong(self.ops, &key).await?,
         };
         Ok(entry.and_then(|entry| ConsulSessionInfo::of(&key, &entry)))
+    }
+
+    /// Returns the sessions with these `ids` that are live.
+    pub(super) async fn live_among(
+        self,
+        ids: BTreeSet<Uuid>,
+        consistency: Consistency,
+    ) -> Result<BTreeMap<Uuid, ConsulSessionInfo>, Error> {
+        let mut found = Vec::new();
+        if consistency == Consistency::Local {
+            let reads = stream::iter(ids).map(|id| self.read(id, consistency));
+            let mut reads = reads.buffer_unordered(KEYS_AT_ONCE);
+            while let Some(info) = reads.try_next().await? {
+                found.extend(info);
+            }
+        } else if !ids.is_empty() {
+            let pages = self.ops.node.quorum.read_each(ids.into_iter().map(session_key).collect());
+            let mut pages = self.ops.with_short_timeout(pages).await?;
+            while let Some(page) = self.ops.with_short_timeout(pages.try_next()).await? {
+                found.extend(
+                    page.values.iter().filter_map(|(key, it)| ConsulSessionInfo::of(key, it)),
+                );
+            }
+        }
+        Ok(found.into_iter().filter(ConsulSessionInfo::is_live).map(|it| (it.id, it)).collect())
     }
 
     /// Whether the session `id` may still write `key`. It may unless a site made it, and the key is

@@ -173,12 +173,17 @@ impl<'a> Plan<'a> {
     }
 
     async fn run(mut self, verbs: &[Verb]) -> Result<SwapOutcome<VerbResults>, Error> {
+        let grouped = verbs.iter().map(Verb::key).filter(|key| key.group().is_some());
+        let grouped: BTreeSet<_> = grouped.cloned().collect();
+        if grouped.len() > 1 {
+            self.read = Locks::new(self.ops).read_group(grouped).await?;
+        }
         let mut failures = Vec::new();
         for (index, verb) in verbs.iter().enumerate() {
             failures.extend(self.decide(verb).await?.map(|failure| (index, failure)));
         }
         if !failures.is_empty() {
-            // The keys were read one by one, so the failures may describe half of a transaction.
+            // The keys may have been read one by one, so the failures could show half of a transaction.
             self.written.clear();
             let Done(_) = self.commit().await? else { return Ok(Again) };
             return Ok(Done(Err(failures)));

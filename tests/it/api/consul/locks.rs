@@ -48,6 +48,46 @@ async fn the_keys_of_an_ended_session_go_at_once_and_keep_their_delay() {
 }
 
 #[tokio::test]
+async fn many_held_keys_take_few_reads_and_show_no_holder_that_has_ended() {
+    let node = Testbed::alone().node("n1", &[]).await;
+    let client = &node.client;
+    let mut held = Vec::new();
+    for number in 10..50 {
+        let (key, session) =
+            (format!("strong/@g/{number}"), create_session(client, &json!({})).await);
+        assert!(acquire(client, &key, &session).await);
+        held.push((key, Some(session)));
+    }
+    let gets =
+        json!(Vec::from_iter(held.iter().map(|it| json!({"KV": {"Verb": "get", "Key": it.0}}))));
+    let holders = async |is_txn| -> Vec<_> {
+        let pairs = if is_txn {
+            let results = client.put("/v1/txn", gets.to_string()).await.expect(200).json();
+            results["Results"].as_array().unwrap().iter().map(|it| it["KV"].clone()).collect()
+        } else {
+            client.get("/v1/kv/strong/?recurse").await.expect(200).json()
+        };
+        pairs
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| it["Session"].as_str().map(String::from))
+            .collect()
+    };
+    let reads = async || client.metric("kvs_quorum_requests_total", &[("kind", "read")]).await;
+    for (place, is_txn) in [(3, true), (7, false)] {
+        let before = reads().await;
+        holders(is_txn).await;
+        let taken = reads().await - before;
+        assert!(taken < 20, "{taken} reads");
+
+        let ended = held[place].1.take().unwrap();
+        client.put(&format!("/v1/session/destroy/{ended}"), "").await.expect(200);
+        assert_eq!(holders(is_txn).await, Vec::from_iter(held.iter().map(|it| it.1.clone())));
+    }
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_holder_is_told_when_its_node_loses_the_majority() {
     let nodes = three_voters(Testbed::clustered().set("quorum.timeout", "10s")).await.nodes;
