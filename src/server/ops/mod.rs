@@ -67,6 +67,7 @@ pub(crate) use shared::commit::WriteOptions;
 pub(crate) use shared::error::{Error, Extra, FailedCondition};
 use shared::forwarded::SiteLimits;
 pub use shared::handles::{BackupState, Handles, LeaveRequest};
+use shared::lock_queues::LockQueues;
 use shared::memory::RequestMemory;
 pub(crate) use shared::memory::{BodyPermit, Reserved, compute, json_body_bytes};
 pub(crate) use shared::seen::Seen;
@@ -94,6 +95,7 @@ pub struct Ops {
     waits: WaitLimits,
     in_flight: WritesInFlight,
     swap_queues: SwapQueues,
+    lock_queues: LockQueues,
     rechecks: Rechecks,
     site_limits: SiteLimits,
     followers: health::Followers,
@@ -135,6 +137,7 @@ impl Ops {
             waits: WaitLimits::new(&config.limits),
             in_flight: WritesInFlight::default(),
             swap_queues: SwapQueues::new(clock.clone()),
+            lock_queues: LockQueues::default(),
             rechecks: Rechecks::default(),
             followers: health::Followers::default(),
             gap_timers: Arc::default(),

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::support::client::noise;
 use crate::support::command::{binary, clean, finish, on};
 use crate::support::skew::Skew;
-use crate::support::{Node, Testbed};
+use crate::support::{Node, SOON, Testbed, ensure, eventually};
 
 async fn start() -> Node {
     Testbed::alone().node("n1", &[]).await
@@ -57,6 +57,45 @@ async fn a_waiting_swap_gets_a_lock_when_it_expires() {
     take["uuid"] = json!(uuid::Uuid::from_u128(1));
     let second = node.client.post_json("/cas/strong/lock?wait=60s", &take).await.expect(200);
     assert!(second.timestamp() >= first.timestamp() + 1_000_000);
+}
+
+#[tokio::test]
+async fn a_lock_passes_along_its_waiters_without_waking_them_all() {
+    const WAITERS: u64 = 30;
+    const PATH: &str = "/cas/strong/lock?wait=5m";
+    let node = Testbed::alone().set("sync.interval", "1h").node("n1", &[]).await;
+    let client = &node.client;
+    let take = json!({"expected": {"absent": true}, "data": 1});
+    client.post_json(PATH, &take).await.expect(200);
+    let refusals = [("kind", "write"), ("outcome", "rejected")];
+    let mut waiters = Vec::new();
+    for count in 1..=WAITERS {
+        let (waiter, take) = (client.clone(), take.clone());
+        waiters.push(tokio::spawn(async move { waiter.post_json(PATH, &take).await.expect(200) }));
+        eventually(SOON, "it waits", async || {
+            let refused = client.metric("kvs_quorum_requests_total", &refusals).await;
+            ensure(refused == count, || format!("{refused} were refused"))
+        })
+        .await;
+    }
+    // Neither a first one that leaves nor other conditions are held up by the queue.
+    waiters.remove(0).abort();
+    client.gauge_reaches("kvs_http_waiting", WAITERS - 1).await;
+    let other = json!({"expected": {"data": 2}, "data": 1});
+    let (swapped, _) = tokio::join!(client.post_json(PATH, &other), async {
+        client.gauge_reaches("kvs_http_waiting", WAITERS).await;
+        client.put_json("/kv/strong/lock", "2").await
+    });
+    swapped.expect(200);
+
+    let requests = async || client.metric("kvs_quorum_requests_total", &[]).await;
+    let before = requests().await;
+    for waiter in waiters {
+        client.delete("/kv/strong/lock").await.expect(200);
+        waiter.await.unwrap();
+    }
+    let taken = requests().await - before;
+    assert!(taken < 8 * WAITERS, "{taken} requests");
 }
 
 #[tokio::test]
@@ -228,7 +267,9 @@ async fn a_quorum_list_of_any_length_comes_in_pages() {
     let put = async |key: &str, bytes| {
         node.client.put(&format!("/kv/{key}"), vec![b'x'; bytes]).await.expect(201);
     };
-    for keys in many.chunks(50) {
+    // These sort before the groups, and fill more than a page.
+    let early: Vec<_> = (0..1100).map(|n| format!("strong/0/{n:04}")).collect();
+    for keys in many.chunks(50).chain(early.chunks(50)) {
         futures_util::future::join_all(keys.iter().map(|key| put(key, 1))).await;
     }
     for key in &large {
@@ -236,7 +277,7 @@ async fn a_quorum_list_of_any_length_comes_in_pages() {
     }
     put("strong/many/last", 1).await;
     let many = [many, vec!["strong/many/last".to_owned()]].concat();
-    let all = [&grouped[..], &large, &many].concat();
+    let all = [&early[..], &grouped, &large, &many].concat();
     for (prefix, keys) in [("/many", &many), ("/large", &large), ("/@group", &grouped), ("", &all)]
     {
         let path = format!("/scan/strong{prefix}?consistency=quorum&values=true");

@@ -2,7 +2,8 @@
 //!
 //! - Callers: `authenticator` turns a token into a `Caller`, and `access` has its rights and rate
 //!   limits.
-//! - Writes: every one ends in `commit`, and `detached` lets it outlive its client.
+//! - Writes: every one ends in `commit`, and `detached` lets it outlive its client. Those that
+//!   wait for a lock take turns in `lock_queues`.
 //! - Reads: `range` reads a whole prefix, and `waiting` repeats a read until something changes.
 //! - Limits: `memory`, `waiting` and `forwarded` (a hub's limits for each site) use `budget`.
 //! - Other nodes: `strong` (keys that the quorum decides), `seen` (reading your writes anywhere)
@@ -17,6 +18,7 @@ pub(super) mod detached;
 pub(super) mod error;
 pub(super) mod forwarded;
 pub(super) mod handles;
+pub(super) mod lock_queues;
 pub(super) mod memory;
 pub(super) mod range;
 pub(super) mod seen;

@@ -58,6 +58,8 @@ pub(in crate::ops) struct Wake {
     pub(in crate::ops) when: Option<BoxFuture<'static, ()>>,
     /// Other keys that the data depends on.
     pub(in crate::ops) keys: BTreeSet<Key>,
+    /// Whether to sleep through the changes in the scope, because another request acts on them.
+    pub(in crate::ops) ignores_scope: bool,
 }
 
 impl<T> Poll<T> {
@@ -89,7 +91,8 @@ pub(in crate::ops) async fn long_poll<T, E, F: Future<Output = Result<Poll<T>, E
     mut poll: impl FnMut() -> F,
 ) -> Result<T, E> {
     // Subscribe before the first poll, or a change right after it would be missed.
-    let mut changes = ops.store().feed().changes(scope);
+    let subscribe = || ops.store().feed().changes(scope.clone());
+    let mut changes = subscribe();
     let mut followed: BTreeMap<Key, Subscription> = BTreeMap::new();
     let mut abort = pin!(abort);
     loop {
@@ -128,13 +131,17 @@ pub(in crate::ops) async fn long_poll<T, E, F: Future<Output = Result<Poll<T>, E
         tokio::select! {
             biased;
             why = &mut abort => return Err(why),
-            _ = select_all(signals) => {}
+            _ = select_all(signals), if !wake.ignores_scope => {}
             Some(()) = OptionFuture::from(wake.when) => {}
             () = tokio::time::sleep_until(wake_at) => {
                 if wake_at == until {
                     return Ok(unchanged);
                 }
             }
+        }
+        if wake.ignores_scope {
+            // The next poll sees the changes so far, so they need not cause another one.
+            changes = subscribe();
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::ops::shared::lock_queues::Place;
 use crate::ops::shared::strong::poll_interval;
 use crate::ops::shared::waiting::{Poll, Wake, long_poll};
 use crate::ops::{Consistency, Ops};
@@ -26,8 +27,8 @@ pub(super) async fn write(
 ) -> Result<Receipt, QuorumError> {
     if let Some(wait) = wait {
         let conditions = write.conditions.iter().cloned().chain(write.change.tests()).collect();
-        let waiting =
-            WaitingWrite { ops, write: &write, author: author.as_ref(), wait: &wait, conditions };
+        let (author, place) = (author.as_ref(), ops.lock_queues.join(&write));
+        let waiting = WaitingWrite { ops, write: &write, author, wait: &wait, conditions, place };
         let mut has_failed = false;
         let poll = || waiting.evaluate(std::mem::replace(&mut has_failed, true));
         let scope = Scope::Key(write.key.clone());
@@ -49,9 +50,19 @@ struct WaitingWrite<'a> {
     wait: &'a Wait,
     /// These include the tests of a patch.
     conditions: Arc<[Condition]>,
+    place: Option<Place<'a>>,
 }
 
 impl WaitingWrite<'_> {
+    /// Says when to look again, if the first in its queue does so after `pause`.
+    fn wake(&self, pause: Duration) -> Wake {
+        let Some(turn) = self.place.as_ref().and_then(Place::turn) else {
+            return Wake::after(pause);
+        };
+        // It must not depend on the others to learn that the majority is lost.
+        Wake { when: Some(turn), ignores_scope: true, ..Wake::after(poll_interval(self.ops, None)) }
+    }
+
     async fn evaluate(&self, has_failed: bool) -> Result<Poll<Option<Receipt>>, QuorumError> {
         let ops = self.ops;
         // The first attempt must not depend on a read. If it is a retry of a write that has
@@ -62,7 +73,7 @@ impl WaitingWrite<'_> {
             let conditions = Arc::clone(&self.conditions);
             // Even on a small value, a patch can take seconds.
             if !ops.store().blocking(move |_| is_decided(&conditions, found.as_ref())).await {
-                return Ok(Poll::Pending(None, Wake::after(pause)));
+                return Ok(Poll::Pending(None, self.wake(pause)));
             }
             check_stop(self.wait)?;
         }
@@ -71,7 +82,7 @@ impl WaitingWrite<'_> {
                 if is_past(&self.conditions, current.as_deref()) {
                     return Ok(Poll::Ready(None));
                 }
-                Ok(Poll::Pending(None, Wake::after(poll_interval(ops, current.as_deref()))))
+                Ok(Poll::Pending(None, self.wake(poll_interval(ops, current.as_deref()))))
             }
             result => Ok(Poll::Ready(Some(result?))),
         }
