@@ -1,5 +1,6 @@
 // The calls of a Client. index.d.ts describes them.
 
+import { runBatch } from './batch.js';
 import { askComplete } from './complete.js';
 import { Consumer } from './consumer.js';
 import { KvsError, ifFound, only } from './error.js';
@@ -195,6 +196,11 @@ export class Client {
   async txn(lists, options) {
     const { signal } = checked(options, 'signal');
     return runTxn(this.#nodes, lists, signal);
+  }
+
+  /** @type {Api['batch']} */
+  async batch(operations, options) {
+    return runBatch(this.#nodes, operations, checked(options, 'signal').signal);
   }
 
   /** @type {Api['append']} */

@@ -167,6 +167,15 @@ export interface Outcome {
   results: any[];
 }
 
+/** A get, put or delete as in a transaction. A write may expect anything that `cas` accepts. */
+export type BatchOperation =
+  | { get: { key: string } }
+  | { put: { key: string; [field: string]: unknown }; expected?: object | Expected }
+  | { delete: { key: string }; expected?: object | Expected };
+
+/** An `Entry` for a get, the new `Version` for a write, or `undefined` for a missing key. */
+export type BatchResult = Entry | Version | KvsError | undefined;
+
 /** Consecutive entries of one writer that have not arrived. */
 export interface Gap {
   /** How the id of the first one begins. */
@@ -506,6 +515,16 @@ export class Client {
    *   if it may have run.
    */
   txn(lists: Txn, options?: CallOptions): Promise<Outcome>;
+
+  /**
+   * Sends many gets, or many puts and deletes, of local keys in one request, and returns a result
+   * for each. This is not a transaction: an operation that fails has a `KvsError` as its result,
+   * and the others still run. A retry never writes twice.
+   *
+   * @throws {KvsError} `too_many_operations` beyond the node's limit, which is 2,048 by default,
+   *   or `outcome_unknown` if the writes may have run.
+   */
+  batch(operations: BatchOperation[], options?: CallOptions): Promise<BatchResult[]>;
 
   /**
    * Adds an entry to the log under `prefix`, once, even if the client retries the request. Returns

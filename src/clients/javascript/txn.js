@@ -21,7 +21,7 @@ export async function runTxn(nodes, lists, signal) {
     path: '/txn',
     kind: operations.some(isWrite) ? 'write' : 'read',
     isStrong: keys.some(isStrong),
-    body: json({ compare: compare.map(comparison), success, failure }),
+    body: json({ compare: compare.map(withExpectation), success, failure }),
     seen: nodes.seen.of(keys),
     signal,
   });
@@ -36,10 +36,13 @@ export async function runTxn(nodes, lists, signal) {
   return reply.body;
 }
 
-/** @param {import('./index.js').Comparison} fields */
-function comparison(fields) {
+/**
+ * Lets `expected` be anything that `cas` accepts.
+ * @param {import('./value.js').Fields} fields
+ */
+export function withExpectation(fields) {
   if (!('expected' in fields) || isPlain(fields.expected)) return fields;
-  return { ...fields, expected: expectation(/** @type {any} */ (fields.expected)) };
+  return { ...fields, expected: expectation(fields.expected) };
 }
 
 /** @type {(operations: object[]) => string[]} an append has no key until it has run */

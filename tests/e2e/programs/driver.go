@@ -26,7 +26,7 @@ type request struct {
 	Wait, Timeout                 *seconds
 	RetryFor                      *seconds `json:"retry_for"`
 	Expected                      kvs.Version
-	Txn, Patch                    json.RawMessage
+	Txn, Patch, Operations        json.RawMessage
 	Nested                        string
 	By                            int64
 	ChangesOnly                   bool `json:"changes_only"`
@@ -239,6 +239,21 @@ func get(ctx context.Context, db *kvs.Client, r request) (_ any, err error) {
 	return value, err
 }
 
+func batch(ctx context.Context, db *kvs.Client, r request) (any, error) {
+	results, err := db.Batch(ctx, r.Operations)
+	rows := make([]any, len(results))
+	for at, one := range results {
+		if one.Err != nil {
+			rows[at] = kvs.Code(one.Err)
+		} else if one.Value != nil {
+			rows[at] = []any{text(one.Value)}
+		} else if one.Version.UUID != "" {
+			rows[at] = "written"
+		}
+	}
+	return rows, err
+}
+
 func run(ctx context.Context, s *session, r request) (_ any, err error) {
 	switch db := s.db; r.Call {
 	case "read":
@@ -297,6 +312,8 @@ func run(ctx context.Context, s *session, r request) (_ any, err error) {
 			rows = append(rows, []any{text(one.Value), one.Version, one.Deleted})
 		}
 		return rows, err
+	case "batch":
+		return batch(ctx, db, r)
 	case "lock":
 		return holdLock(ctx, db, r)
 	case "watch":

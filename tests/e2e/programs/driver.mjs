@@ -73,6 +73,11 @@ async function resolve(db, { key, answer }) {
   return [count, runs];
 }
 
+function batchRow(result) {
+  if (result instanceof KvsError) return result.code;
+  return result && ('value' in result ? [result.value] : 'written');
+}
+
 function run(session, request) {
   const { db } = session;
   const { call, key, value, ttl, deadline } = request;
@@ -107,6 +112,7 @@ function run(session, request) {
     touch: () => db.touch(key, ttl ?? null, { signal }),
     history: async () => (await db.history(key)).map((it) => [it.value, it.version, it.deleted]),
     txn: async () => (await db.txn(request.txn, { signal })).succeeded,
+    batch: async () => (await db.batch(request.operations)).map(batchRow),
     lock: () => holdLock(db, request, signal),
     async watch() {
       if (session.watch) return Object.values((await session.watch.next()).value);

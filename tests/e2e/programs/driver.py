@@ -36,6 +36,7 @@ If SLOW_CLOCK is set, the client gets the clock that `SlowClock` in callers.py d
     touch      key, ttl              whether the key exists
     history    key                   [[TEXT, VERSION, is it a delete?], ...]
     txn        txn (a /txn body)     whether it succeeded
+    batch      operations            for each, [TEXT] if it has read one, "written", null or a CODE
     lock       key, ttl, wait, hold  [began, ended, token], after `hold` seconds or the lock's loss
     watch      key                   null at first, then [type, KEY] or ["put", KEY, TEXT, VERSION]
                changes_only          for the first call
@@ -199,6 +200,12 @@ async def resolve(db, key, answer, **_):
     return [await got(db.resolve(key, decide)), runs]
 
 
+def batch_row(result):
+    if isinstance(result, Error):
+        return result.code
+    return "written" if isinstance(result, Version) else result and [result.value]
+
+
 async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None, **more):
     if expected:
         expected = Version(**expected) if len(expected) == 2 else [*expected.values()][0]
@@ -234,6 +241,7 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
         "touch": lambda: db.touch(key, ttl),
         "history": lambda: db.history(key),
         "txn": lambda: db.txn(**txn),
+        "batch": lambda: db.batch(more["operations"]),
         "lock": lambda: hold_lock(db, key, ttl, **more),
         "watch": lambda: watch(db, key, **more),
         "mirror": lambda: mirrors[db].all(),
@@ -258,6 +266,7 @@ async def run(db, call, key=None, value=None, expected=None, ttl=None, txn=None,
         "delete_if": swap,
         "history": lambda all: [[it.value, plain(it.version), it.deleted] for it in all],
         "txn": lambda it: it["succeeded"],
+        "batch": lambda all: [*map(batch_row, all)],
         "reports": lambda all: [*map(report_row, all)],
         "merge": side_text,
     }

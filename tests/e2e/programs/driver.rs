@@ -10,8 +10,9 @@ use std::task::{Context, Waker};
 use std::time::{Duration, SystemTime};
 
 use kvs_client::{
-    Change, Client, Code, ConsumeOptions, Error, Expected, ListOptions, Mirror, Operation, Options,
-    Report, ReportOptions, Side, Swap, Timestamp, Txn, Uuid, Value, Version, Watch,
+    Change, Client, Code, ConsumeOptions, Error, Expected, ListOptions, Mirror, Operation,
+    OperationResult, Options, Report, ReportOptions, Side, Swap, Timestamp, Txn, Uuid, Value,
+    Version, Watch,
 };
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
@@ -36,6 +37,7 @@ struct Request {
     hold: f64,
     expected: Option<Wanted>,
     txn: Json,
+    operations: Vec<Json>,
     patch: Json,
     by: i64,
     limit: Option<usize>,
@@ -111,6 +113,27 @@ fn txn_of(body: &Json) -> Txn {
             None => Operation::put(&text(it, "/put/key"), text(it, "/put/text"), None),
         })
     })
+}
+
+/// The tests only put texts, and only expect a key to be absent.
+async fn batch(db: &Client, request: &Request) -> Result<Json, Error> {
+    let operation = |it: &Json| {
+        let text = |at| it.pointer(at).and_then(Json::as_str);
+        let operation = match (text("/get/key"), text("/put/key").zip(text("/put/text"))) {
+            (Some(key), _) => Operation::get(key),
+            (_, Some((key, text))) => Operation::put(key, text, None),
+            _ => Operation::delete(text("/delete/key").unwrap_or_default()),
+        };
+        if it.get("expected").is_some() { operation.when(Expected::Absent) } else { operation }
+    };
+    let operations: Vec<_> = request.operations.iter().map(operation).collect();
+    let row = |result: Result<OperationResult, Error>| match result {
+        Ok(OperationResult::Get(Some(it))) => json!([it.value.as_ref().map(Value::text)]),
+        Ok(OperationResult::Get(None) | OperationResult::Delete(false)) => Json::Null,
+        Ok(_) => "written".into(),
+        Err(error) => error.code().map(|code| code.info().name).into(),
+    };
+    Ok(db.batch(&operations).await?.into_iter().map(row).collect())
 }
 
 async fn hold(db: &Client, request: &Request, ttl: Duration) -> Result<Json, Error> {
@@ -271,6 +294,7 @@ async fn run(session: &Session, request: &Request) -> Result<Json, Error> {
             db.wait_for_copies(key, copies, ttl.unwrap_or_default()).await?.into()
         }
         "append" => json!(db.append(key, value).await?),
+        "batch" => batch(db, request).await?,
         "consume" => consume(db, request).await?,
         "complete" => complete(db, request).await?,
         "reports" | "dismiss" => reports(db, request).await?,

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any
 from urllib.parse import quote
 
+from .batch import Result, run_batch
 from .complete import Completeness, ask_complete
 from .error import Error, ignoring
 from .nodes import Nodes
@@ -205,6 +206,17 @@ class Calls:
         A comparison's `expected` can also be anything that `cas` accepts, such as `entry.version`.
         """
         return await run_txn(self._nodes, compare, success, failure)
+
+    async def batch(self, operations: Steps) -> Sequence[Result]:
+        """Sends many gets, or many puts and deletes, of local keys in one request. They are written
+        as in `txn`, and a write may have an `expected` beside it. This is not a transaction: each
+        operation succeeds or fails by itself. A retry never writes twice.
+
+        Returns a result for each operation: an `Entry` for a get, the new `Version` for a write,
+        None for a missing key, or an `Error`, which is not raised. Fails with `too_many_operations`
+        beyond the node's limit, which is 2,048 by default.
+        """
+        return await run_batch(self._nodes, operations)
 
     async def append(self, prefix: str, value: Any) -> str | None:
         """Adds an entry to the log under `prefix`, once, even if the client retries the request.

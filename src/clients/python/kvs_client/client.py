@@ -94,6 +94,7 @@ class Client:
     history = _blocking(Calls.history)
     list = _blocking(Calls.list)
     txn = _blocking(Calls.txn)
+    batch = _blocking(Calls.batch)
     append = _blocking(Calls.append)
     complete = _blocking(Calls.complete)
     dismiss = _blocking(Calls.dismiss)

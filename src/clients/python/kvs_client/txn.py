@@ -14,7 +14,7 @@ Steps = Sequence[Mapping[str, Any]]
 
 
 async def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) -> Object:
-    compare, operations = [*map(_comparison, compare)], [*success, *failure]
+    compare, operations = [*map(with_expectation, compare)], [*success, *failure]
     keys = [one.get("key", "") for one in compare] + _keys(operations)
     kind = Kind.READ if all("get" in one for one in operations) else Kind.WRITE
     body = as_json({"compare": compare, "success": success, "failure": failure})
@@ -31,7 +31,8 @@ async def run_txn(nodes: Nodes, compare: Steps, success: Steps, failure: Steps) 
     return reply.body
 
 
-def _comparison(fields: Mapping[str, Any]) -> Mapping[str, Any]:
+def with_expectation(fields: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Lets `expected` be anything that `cas` accepts."""
     if isinstance(fields.get("expected", {}), Mapping):
         return fields
     return {**fields, "expected": expectation(fields["expected"])}
