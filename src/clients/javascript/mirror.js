@@ -72,22 +72,24 @@ export class Mirror {
   async #follow(onChange) {
     let values = new Map();
     const changes = new Map();
-    for await (const change of this.#stream.changes()) {
-      if (!change) continue;
-      if (change.type === 'reset') {
-        values = new Map();
-        changes.clear();
-      } else if (change.type !== 'ready') {
-        changes.set(change.key, change);
-      } else if (changes.size > 0 || values !== this.#values) {
-        for (const { type, key, value } of changes.values()) {
-          if (type === 'put') values.set(key, value);
-          else values.delete(key);
+    for await (const arrived of this.#stream.changes()) {
+      for (const change of arrived) {
+        if (!change) continue;
+        if (change.type === 'reset') {
+          values = new Map();
+          changes.clear();
+        } else if (change.type !== 'ready') {
+          changes.set(change.key, change);
+        } else if (changes.size > 0 || values !== this.#values) {
+          for (const { type, key, value } of changes.values()) {
+            if (type === 'put') values.set(key, value);
+            else values.delete(key);
+          }
+          changes.clear();
+          this.#values = values;
+          this.#stream.hasStarted = true;
+          await onChange();
         }
-        changes.clear();
-        this.#values = values;
-        this.#stream.hasStarted = true;
-        await onChange();
       }
     }
   }

@@ -239,7 +239,8 @@ export class Endpoint {
 }
 
 /**
- * Parses Server-Sent Events, and drops one that is cut off.
+ * Parses Server-Sent Events, and drops one that is cut off. It yields all that have arrived at once,
+ * because each step of an async generator costs as much as parsing an event.
  * @param {Endpoint} endpoint
  * @param {AsyncIterable<string>} pieces
  */
@@ -253,15 +254,18 @@ export async function* parseEvents(endpoint, pieces) {
     const lines = piece.split('\n');
     lines[0] = rest + lines[0];
     rest = lines.pop() ?? '';
+    const events = [];
     for (const line of lines) {
       if (line) {
         const colon = line.indexOf(': ');
         event[line.slice(0, colon)] = line.slice(colon + 2);
       } else {
-        yield event;
-        [event, size] = [{}, 0];
+        events.push(event);
+        event = {};
+        size = 0;
       }
     }
+    yield events;
   }
 }
 

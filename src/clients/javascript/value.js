@@ -3,6 +3,8 @@
 import { inspect, types } from 'node:util';
 
 const DEPTH_MAX = 128; // a node would return deeper JSON as text
+// V8 finds this 15 times faster than the same pattern with `\d{15}`, which is slower than parsing.
+const LONG_INTEGER = new RegExp(`(?:9|\\d\\d)${'\\d'.repeat(15)}`);
 
 /** @typedef {{ data: string | Uint8Array, type: string }} Body */
 /** @typedef {Record<string, any>} Fields */
@@ -85,7 +87,7 @@ function stringify(value, depth = 0) {
  * @param {OnInexact} [onInexact] Replaces any other number that would be rounded.
  */
 export function parse(text, onInexact) {
-  if (!onInexact && !/\d{17}|9\d{15}/.test(text)) return JSON.parse(text);
+  if (!onInexact && !LONG_INTEGER.test(text)) return JSON.parse(text);
   return JSON.parse(text, (_, value, { source = '' }) => {
     if (typeof value !== 'number') return value;
     if (/^-?\d+$/.test(source)) return Number.isSafeInteger(value) ? value : BigInt(source);

@@ -21,26 +21,28 @@ export async function startWatch(nodes, prefix, changesOnly, signal) {
     let [isNew, isReady] = [!changesOnly, false];
     /** @type {import('./index.js').Change[]} */
     let pending = [];
-    for await (const change of stream.changes()) {
-      if (!stream.hasStarted) yield;
-      stream.hasStarted = true;
-      if (change?.type === 'reset') {
-        // A node also begins with a reset, when the caller has nothing to forget.
-        [pending, isReady] = [isNew ? [] : [change], false];
-      } else if (change?.type === 'ready') {
-        // A node sends `ready` after every commit.
-        if (!isReady) pending.push(change);
-        [isNew, isReady] = [false, true];
-      } else if (change) {
-        pending.push(change);
-      }
-      // A node hangs up on a slow reader, and cannot resume a list of values. So the caller gets
-      // nothing until this connection has caught up.
-      if (!changesOnly && !(isReady && stream.isLive)) continue;
-      // Unlike `shift`, `pop` stays fast on a long array.
-      for (pending.reverse(); pending.length > 0; ) {
-        signal?.throwIfAborted();
-        yield pending.pop();
+    for await (const changes of stream.changes()) {
+      for (const change of changes) {
+        if (!stream.hasStarted) yield;
+        stream.hasStarted = true;
+        if (change?.type === 'reset') {
+          // A node also begins with a reset, when the caller has nothing to forget.
+          [pending, isReady] = [isNew ? [] : [change], false];
+        } else if (change?.type === 'ready') {
+          // A node sends `ready` after every commit.
+          if (!isReady) pending.push(change);
+          [isNew, isReady] = [false, true];
+        } else if (change) {
+          pending.push(change);
+        }
+        // A node hangs up on a slow reader, and cannot resume a list of values. So the caller gets
+        // nothing until this connection has caught up.
+        if (!changesOnly && !(isReady && stream.isLive)) continue;
+        // Unlike `shift`, `pop` stays fast on a long array.
+        for (pending.reverse(); pending.length > 0; ) {
+          signal?.throwIfAborted();
+          yield pending.pop();
+        }
       }
     }
   }
@@ -73,8 +75,9 @@ export class Stream {
   }
 
   /**
-   * Yields `null` for any other message, such as the first of a connection.
-   * @returns {AsyncGenerator<import('./index.js').Change | null>}
+   * Yields the changes that have arrived together, with `null` for any other message, such as the
+   * first of a connection. The caller must take all of them.
+   * @returns {AsyncGenerator<Iterable<import('./index.js').Change | null>>}
    */
   async *changes() {
     const [nodes, signal] = [this.#nodes, this.#signal];
@@ -84,19 +87,7 @@ export class Stream {
       this.isLive = false;
       let hasWorked;
       try {
-        for await (const { id, event: type, data } of this.#events(this.node)) {
-          signal?.throwIfAborted();
-          this.isLive ||= type === 'ready' || !this.#isMirror;
-          this.#position = id ?? this.#position;
-          if (type === 'put') {
-            const put = parse(data);
-            yield { type, key: put.key, value: decode(put), version: versionOf(put) };
-          } else if (type === 'delete' || type === 'expire') {
-            yield { type, key: parse(data).key };
-          } else {
-            yield type === 'reset' || type === 'ready' ? { type, key: '' } : null;
-          }
-        }
+        for await (const events of this.#events(this.node)) yield this.#changesOf(events);
         continue;
       } catch (failure) {
         [hasWorked, this.isLive] = [this.isLive, false];
@@ -114,6 +105,26 @@ export class Stream {
       const canResume = hasWorked && (await nodes.state(this.node, { signal }));
       const next = canResume ? this.node : nodes.after(this.node);
       this.node = await nodes.bestForWatch(next, { signal });
+    }
+  }
+
+  /**
+   * @param {Record<string, string>[]} events
+   * @returns {Generator<import('./index.js').Change | null>}
+   */
+  *#changesOf(events) {
+    for (const { id, event: type, data } of events) {
+      this.#signal?.throwIfAborted();
+      this.isLive ||= type === 'ready' || !this.#isMirror;
+      this.#position = id ?? this.#position;
+      if (type === 'put') {
+        const put = parse(data);
+        yield { type, key: put.key, value: decode(put), version: versionOf(put) };
+      } else if (type === 'delete' || type === 'expire') {
+        yield { type, key: parse(data).key };
+      } else {
+        yield type === 'reset' || type === 'ready' ? { type, key: '' } : null;
+      }
     }
   }
 

@@ -12,9 +12,10 @@ from .driver import Event
 from .error import LOG
 from .fork import GUARD, check_uwsgi
 from .nodes import Nodes
-from .value import Object
-from .watch import Change, Stream
+from .value import Object, decode
+from .watch import Stream
 
+_GONE = object()  # the new value of a key that is deleted or has expired
 _MIRRORS: weakref.WeakSet[Mirror] = weakref.WeakSet()
 
 
@@ -89,16 +90,19 @@ class Mirror:
 
     async def _follow(self) -> None:
         values = self._values
-        changes: dict[str, Change] = {}
+        changes: Object = {}
         try:
-            while change := await self._stream.next():
-                if change.type == "reset":
-                    values, changes = {}, {}
-                elif change.type != "ready":
-                    changes[change.key] = change
-                elif changes or values is not self._values:
-                    self._publish(values, changes)
-                    changes = {}
+            while not self._stream.is_closed:
+                for name, data in await self._stream.receive():
+                    if name == "put":
+                        changes[data["key"]] = decode(data)
+                    elif name in ("delete", "expire"):
+                        changes[data["key"]] = _GONE
+                    elif name == "reset":
+                        values, changes = {}, {}
+                    elif name == "ready" and (changes or values is not self._values):
+                        self._publish(values, changes)
+                        changes = {}
         except Exception as error:
             if self._position and not (self._error or self._nodes.is_closed):
                 LOG.exception("a kvs mirror has stopped")
@@ -106,11 +110,11 @@ class Mirror:
         self._stream.disconnect()
         self._begun.set()
 
-    def _publish(self, values: Object, changes: dict[str, Change]) -> None:
+    def _publish(self, values: Object, changes: Object) -> None:
         with GUARD:
-            for key, change in changes.items():
-                if change.type == "put":
-                    values[key] = change.value
+            for key, value in changes.items():
+                if value is not _GONE:
+                    values[key] = value
                 else:
                     values.pop(key, None)
             self._values, self._position = values, self._stream.position

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections import deque
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any
@@ -139,37 +138,33 @@ class Events:
 
     def __init__(self, endpoint: Endpoint, response: Response) -> None:
         self._endpoint, self._response = endpoint, response
-        self._complete: deque[dict[str, str]] = deque()
-        self._event: dict[str, str] = {}
-        self._line = bytearray()
-        self._size = 0  # of the pieces since the last complete event
+        self._rest = bytearray()  # the start of the next event
 
-    async def next(self) -> dict[str, str]:
-        while not self._complete:
+    async def next(self) -> list[dict[str, str]]:
+        """Returns the fields of all events that have arrived, and waits if there are none."""
+        rest = self._rest
+        while True:
             try:
                 piece = await self._response.read_some()
             except Failure as cause:
                 raise self._endpoint.unavailable(cause) from cause
             if not piece:
                 raise self._endpoint.unavailable("the stream ended")
-            self._size += len(piece)
-            if self._size > RESPONSE_BYTES_MAX:
+            searched = max(len(rest) - 1, 0)
+            rest += piece
+            if len(rest) > RESPONSE_BYTES_MAX:
                 raise self._endpoint.unavailable("an event is too large")
-            self._parse(piece)
-        return self._complete.popleft()
+            if (end := rest.rfind(b"\n\n", searched)) >= 0:
+                text = rest[:end].decode()
+                del rest[: end + 2]
+                return [*map(_fields, text.split("\n\n"))]
 
     def close(self) -> None:
         self._response.close()
 
-    def _parse(self, piece: bytes) -> None:
-        *ends, rest = piece.split(b"\n")
-        for end in ends:
-            self._line += end
-            if self._line:
-                name, _, value = self._line.decode().partition(": ")
-                self._event[name] = value
-                self._line.clear()
-            else:
-                self._complete.append(self._event)
-                self._event, self._size = {}, 0
-        self._line += rest
+
+def _fields(event: str) -> dict[str, str]:
+    fields = {}
+    for line in event.split("\n"):
+        name, _, fields[name] = line.partition(": ")
+    return fields

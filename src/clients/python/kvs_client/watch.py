@@ -8,9 +8,10 @@ import threading
 import time
 import weakref
 from collections import deque
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, cast
+from typing import Any, Literal, Optional, cast
 from urllib.parse import quote
 
 from .driver import Event
@@ -22,6 +23,8 @@ from .value import Version, decode, version_of
 
 SILENCE_MAX = 7  # a node that misses two heartbeats counts as dead
 TYPES = ("put", "delete", "expire", "reset", "ready")
+
+_Event = tuple[str, Optional[str], Any]  # its name, id and data
 
 
 @dataclass(frozen=True)
@@ -98,7 +101,7 @@ class Reader:
         self._changes: deque[Change] = deque()
 
     async def start(self) -> None:
-        await self.stream.receive()
+        next(await self.stream.receive(), None)  # the first event only has a position
         self.stream.has_started = True
 
     async def next(self) -> Change | None:
@@ -138,26 +141,32 @@ class Stream:
     async def next(self) -> Change | None:
         """Returns None once the stream is closed."""
         while not self.is_closed:
-            event = await self.receive()
-            if (name := event.get("event", "")) in TYPES:
-                return _change(name, json.loads(event["data"]))
+            for name, data in await self.receive():
+                if name in TYPES:
+                    return _change(name, data)
         return None
 
-    async def receive(self) -> dict[str, str]:
-        """Returns the next event, such as a heartbeat, or nothing if the stream is closed."""
+    async def receive(self) -> Iterator[tuple[str, Any]]:
+        """Waits for events, such as a heartbeat, and returns their names and data. Those that the
+        caller does not take come again. There are none if the stream is closed.
+        """
         while not self.is_closed:
             try:
-                event = await self._receive_once()
+                return self._take(await self._receive_once())
             except Error as error:
                 await self._recover(error)
             except BaseException:
                 self.disconnect()
                 raise
-            else:
-                self.position = event.get("id", self.position)
-                self.is_live |= event.get("event") == "ready" or not self._is_mirror
-                return event
-        return {}
+        return iter(())
+
+    def _take(self, arrived: deque[_Event]) -> Iterator[tuple[str, Any]]:
+        while arrived and not self.is_closed:
+            name, position, data = arrived.popleft()
+            self.position = position or self.position
+            if name == "ready" or not self._is_mirror:
+                self.is_live = True
+            yield name, data
 
     def disconnect(self) -> None:
         connection, self._connection, self.is_live = self._connection, None, False
@@ -165,7 +174,7 @@ class Stream:
             connection.has_ended.set()
             connection.events.close()
 
-    async def _receive_once(self) -> dict[str, str]:
+    async def _receive_once(self) -> deque[_Event]:
         nodes = self._nodes
         nodes.check_open()
         if self._connection and self._connection.best != self.node:
@@ -175,10 +184,12 @@ class Stream:
             self.node = await nodes.best_for_watch(self.node)
             timeout = max(nodes.timeout, SILENCE_MAX)
             events = await nodes.endpoint(self.node).stream(self._path, timeout, self.position)
-            connection = self._connection = _Connection(events, self.node, Event())
+            connection = self._connection = _Connection(events, self.node, Event(), deque())
             if nodes.count > 1:
                 nodes.driver.spawn(partial(_look_around, nodes, self.node, connection))
-        return await connection.events.next()
+        if not connection.arrived:
+            connection.arrived.extend(_parsed(await connection.events.next()))
+        return connection.arrived
 
     async def _recover(self, error: Error) -> None:
         """Chooses the node for the next connection, or gives up."""
@@ -201,6 +212,15 @@ class _Connection:
     events: Events
     best: int  # the node to which the stream should move
     has_ended: Event
+    arrived: deque[_Event]
+
+
+def _parsed(events: list[dict[str, str]]) -> Iterable[_Event]:
+    names = [event.get("event", "") for event in events]
+    texts = [event["data"] if name in TYPES else "null" for name, event in zip(names, events)]
+    # One call for all events takes half the time.
+    data = json.loads(f"[{','.join(texts)}]")
+    return zip(names, [event.get("id") for event in events], data)
 
 
 async def _look_around(nodes: Nodes, node: int, connection: _Connection) -> None:
