@@ -26,10 +26,9 @@ pub(super) const BYTES_MAX: usize = 512 << 10;
 /// What is left to do for a record.
 pub(super) enum Next {
     Done(ImportOutcome),
-    /// It needs a request of its own, which also explains why it has failed in the batch.
-    Alone {
-        compares: bool,
-    },
+    /// It needs a request of its own, which also explains why it has failed in the batch. It
+    /// comes with how it differs, if that is known.
+    Alone(Option<Mismatch>),
 }
 
 #[derive(Serialize)]
@@ -98,17 +97,17 @@ async fn attempt(
     records: &[ImportLine],
     compares: bool,
 ) -> Result<Vec<Next>> {
-    let known = if compares { compare(client, records).await? } else { Vec::new() };
+    let mut known = if compares { compare(client, records).await? } else { Vec::new() }.into_iter();
     let absent = args.if_absent.then(|| json!({ "absent": true }));
     let (mut steps, mut puts, mut keys, mut sent) = (vec![], vec![], vec![], vec![]);
     for (index, record) in records.iter().enumerate() {
-        let alone = Next::Alone { compares: args.changed };
-        let mismatch = known.get(index).and_then(Option::as_ref);
-        steps.push(match (record.life.remaining(clock), mismatch) {
+        steps.push(match (record.life.remaining(clock), known.next().flatten()) {
             (Err(at), _) => Next::Done(ImportOutcome::Expired(at)),
-            (_, Some(Mismatch::None)) => Next::Done(ImportOutcome::of_equal(args)),
-            (_, Some(Mismatch::Lifetime(_))) => Next::Alone { compares: true },
-            (_, None) if args.changed || !takes(record) => alone,
+            (_, Some(Mismatch::None)) if args.changed => Next::Done(ImportOutcome::Kept),
+            // This is a retry, which has found what its first attempt stored.
+            (_, Some(Mismatch::None)) => Next::Done(ImportOutcome::Stored),
+            (_, known @ Some(Mismatch::Lifetime(_))) => Next::Alone(known),
+            (_, None) if args.changed || !takes(record) => Next::Alone(None),
             (Ok(ttl), _) => {
                 let ImportLine { key, content_type, value, .. } = record;
                 let put =
@@ -116,7 +115,7 @@ async fn attempt(
                 puts.push(Operation { put, expected: absent.as_ref() });
                 keys.push(key.clone());
                 sent.push(index);
-                alone
+                Next::Alone(None)
             }
         });
     }

@@ -12,6 +12,7 @@ pub(crate) mod source;
 pub(crate) mod tree;
 pub(crate) mod unicode;
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -201,14 +202,6 @@ enum ImportOutcome {
     Expired(Timestamp),
 }
 
-impl ImportOutcome {
-    /// For a key that is as it should be. Without `--changed`, only a retry compares, and finds what
-    /// its first attempt has stored.
-    fn of_equal(args: &Import) -> Self {
-        if args.changed { Self::Kept } else { Self::Stored }
-    }
-}
-
 /// Running totals for an import.
 #[derive(Default)]
 struct ImportTally {
@@ -287,13 +280,9 @@ async fn dry_run(
                 tally.add(place, Ok(ImportOutcome::Expired(at)));
                 continue;
             }
-            let mismatch = match known {
-                Some(mismatch) => Ok(mismatch),
-                None if args.changed => {
-                    with_retries(async || changed::compare(client, &record).await).await
-                }
-                None => Ok(Mismatch::Value),
-            };
+            let known = Cell::new(known);
+            let compare = async || difference(client, args, &record, known.take()).await;
+            let mismatch = with_retries(compare).await;
             match mismatch {
                 Ok(Mismatch::Lifetime(_) | Mismatch::Value) => tally.stored += 1,
                 Ok(Mismatch::None) => {
@@ -330,13 +319,13 @@ async fn store_all(
         for ((place, record), next) in places.into_iter().zip(&records).zip(steps) {
             match next {
                 Next::Done(outcome) => tally.add(place, Ok(outcome)),
-                Next::Alone { compares } => alone.push((place, record, compares)),
+                Next::Alone(known) => alone.push((place, record, Cell::new(known))),
             }
         }
-        let mut waiting = alone.into_iter().map(|(place, record, compares)| async move {
+        let mut waiting = alone.into_iter().map(|(place, record, known)| async move {
             // A retry stores the same value. But under strong/, it could undo a swap that has
             // built on the first write.
-            let attempt = async || match store(client, clock, args, record, compares).await {
+            let attempt = async || match store(client, clock, args, record, known.take()).await {
                 Err(error) if record.key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
                 stored => stored.map(Ok),
             };
@@ -355,23 +344,35 @@ async fn store_all(
     tally
 }
 
+/// Reads the record's key if the options ask for that, unless a batch has done so.
+async fn difference(
+    client: &Client,
+    args: &Import,
+    record: &ImportLine,
+    known: Option<Mismatch>,
+) -> Result<Mismatch> {
+    match known {
+        None if args.changed => changed::compare(client, record).await,
+        known => Ok(known.unwrap_or(Mismatch::Value)),
+    }
+}
+
 /// Writes one record, unless it has expired or the options say to keep the current value.
 async fn store(
     client: &Client,
     clock: &Clock,
     args: &Import,
     record: &ImportLine,
-    compares: bool,
+    known: Option<Mismatch>,
 ) -> Result<ImportOutcome> {
-    let difference =
-        if compares { changed::compare(client, record).await? } else { Mismatch::Value };
+    let difference = difference(client, args, record, known).await?;
     // The time that the comparison took must not be added to the lifetime.
     let ttl = match record.life.remaining(clock) {
         Ok(ttl) => ttl,
         Err(at) => return Ok(ImportOutcome::Expired(at)),
     };
     match difference {
-        Mismatch::None => return Ok(ImportOutcome::of_equal(args)),
+        Mismatch::None => return Ok(ImportOutcome::Kept),
         _ if is_head(&record.key) => return store_head(client, args, record, ttl).await,
         Mismatch::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
             return Ok(ImportOutcome::Stored);
