@@ -256,7 +256,9 @@ impl Caller {
 
 fn is_refusal(answer: &Answer) -> bool {
     // A batch has a status for each operation.
-    [401, 403].contains(&answer.status) || answer.text().contains(r#""status":403"#)
+    let text = answer.text();
+    [401, 403].contains(&answer.status)
+        || (text.starts_with(r#"{"results":"#) && text.contains(r#""status":403"#))
 }
 
 fn is_for_members(request: &str) -> bool {
