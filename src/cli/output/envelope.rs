@@ -3,7 +3,7 @@
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use crate::output::printable;
+use crate::output::{is_plain, printable};
 use kvs_client::api::{Base64, Envelope};
 use kvs_core::model::ContentType;
 
@@ -80,6 +80,9 @@ impl EnvelopeExt for Envelope<'_> {
 
 /// Escapes control characters and truncates `text` to `chars_max` characters plus an ellipsis.
 pub(crate) fn abbreviate(text: &str, chars_max: usize) -> String {
+    if text.len() <= chars_max && is_plain(text) {
+        return text.to_owned();
+    }
     let mut start = String::new();
     let mut left = chars_max;
     for c in text.chars() {

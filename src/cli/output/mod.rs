@@ -7,8 +7,8 @@ pub(crate) mod envelope;
 
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal, Write, stdout};
+use std::iter::repeat_n;
 
-use comfy_table::{CellAlignment, ColumnConstraint, ContentArrangement, Table, Width, presets};
 use indicatif::{ProgressBar, ProgressState, ProgressStyle};
 use rustix::fs::{FileType, Mode, fchmod, fstat};
 use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
@@ -212,8 +212,17 @@ fn is_printable(c: char) -> bool {
     !c.is_control() || matches!(c, '\n' | '\r' | '\t')
 }
 
+/// Whether each byte of `text` is a character that takes one column.
+fn is_plain(text: &str) -> bool {
+    // Without an early exit, this compiles to vector instructions.
+    text.bytes().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~'))
+}
+
 /// Escapes control characters and invisible characters.
 pub(crate) fn printable(text: &str) -> String {
+    if is_plain(text) {
+        return text.to_owned();
+    }
     let mut safe = String::with_capacity(text.len());
     for c in text.chars() {
         if c.is_control() || is_invisible(c) {
@@ -285,27 +294,25 @@ impl Grid {
         if let Some(room) = room {
             self.shrink_to(room);
         }
-        let mut table = Table::new();
-        table.load_style(presets::NOTHING);
-        table.set_content_arrangement(ContentArrangement::Disabled);
-        if first {
-            table.add_row(self.header.clone());
+        let header = first.then(|| self.header.iter().map(ToString::to_string).collect());
+        let lines: Vec<_> = header.into_iter().chain(rows).map(|row| self.line(row)).collect();
+        lines.join("\n")
+    }
+
+    /// Fits each cell to its column.
+    fn line(&self, row: Vec<String>) -> String {
+        let mut line =
+            String::with_capacity(self.widths.iter().map(|&it| usize::from(it + GAP)).sum());
+        for ((cell, &width), name) in row.into_iter().zip(&self.widths).zip(&self.header) {
+            let cell = truncate(cell, width.into());
+            let spare = width.saturating_sub(display_width(&cell));
+            let before = if self.right.contains(name) { spare } else { 0 };
+            line.extend(repeat_n(' ', before.into()));
+            line.push_str(&cell);
+            line.extend(repeat_n(' ', (spare - before + GAP).into()));
         }
-        for row in rows {
-            let widths = self.widths.iter().map(|&width| usize::from(width));
-            let cells = row.into_iter().zip(widths).map(|(cell, width)| truncate(cell, width));
-            table.add_row(cells.collect::<Vec<_>>());
-        }
-        for (column, name) in table.column_iter_mut().zip(&self.header) {
-            column.set_padding((0, GAP));
-            if self.right.contains(name) {
-                column.set_cell_alignment(CellAlignment::Right);
-            }
-        }
-        table.set_constraints(
-            self.widths.iter().map(|&width| ColumnConstraint::Absolute(Width::Fixed(width + GAP))),
-        );
-        table.trim_fmt()
+        line.truncate(line.trim_end().len());
+        line
     }
 
     /// Makes each column wide enough for its header and its cells.
@@ -342,12 +349,12 @@ impl Grid {
 
 /// Returns the display width of `text`.
 fn display_width(text: &str) -> u16 {
-    u16::try_from(text.width()).unwrap_or(u16::MAX)
+    u16::try_from(if is_plain(text) { text.len() } else { text.width() }).unwrap_or(u16::MAX)
 }
 
 /// Truncates `text` to `columns_max` columns, including the ellipsis.
 fn truncate(text: String, columns_max: usize) -> String {
-    if text.width() <= columns_max {
+    if usize::from(display_width(&text)) <= columns_max {
         return text;
     }
     let dots = "...".get(..columns_max.min(3)).unwrap_or_default();
