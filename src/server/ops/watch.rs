@@ -9,6 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::time::timeout;
@@ -29,6 +30,10 @@ use kvs_store::{Base, CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded
 pub(crate) const NOWHERE: FeedPosition = FeedPosition { epoch: 0, position: 0 };
 /// The limit of [`Watch::sent_early`]. Beyond it, a mirror that is catching up may see old values again.
 const SENT_EARLY_MAX: usize = 4096;
+/// Events that are at hand are sent together, until they have this size.
+const CHUNK_BYTES: usize = 16 << 10;
+/// Or until loading their values has taken this long, so that a slow disk does not silence a watch.
+const CHUNK_TIME: Duration = Duration::from_millis(10);
 
 pub(crate) enum Event<'a> {
     /// A new value. Except in a mirror, its bytes are missing if they are large or no longer stored.
@@ -76,6 +81,8 @@ pub(crate) struct Watch {
     /// The records that a mirror has been sent ahead of the feed. Their keys' changes are skipped
     /// until then.
     sent_early: BTreeMap<Key, RecordHash>,
+    /// Text that was too large to be added to the previous chunk.
+    postponed: Option<Bytes>,
     /// The position to resume from until the first event.
     pub(crate) start: FeedPosition,
     _place: WaitSlot,
@@ -105,6 +112,7 @@ impl Ops {
             watcher,
             stage,
             sent_early: BTreeMap::new(),
+            postponed: None,
             start,
             _place: place,
         })
@@ -118,15 +126,15 @@ impl Watch {
         let ops = Arc::clone(&self.ops);
         let caller = self.caller.clone();
         loop {
-            let step = tokio::select! {
+            let chunk = tokio::select! {
                 biased;
                 () = ops.stop.cancelled() => return None,
                 _ = ops.access.await_invalidation(&caller) => return None,
                 () = ops.await_scope_narrowed(&caller) => return None,
-                step = self.step() => step,
+                chunk = self.next_chunk() => chunk,
             };
             ops.recheck(&caller).ok()?;
-            match step {
+            match chunk {
                 Ok(text) if text.is_empty() => {}
                 Ok(text) => return Some(text),
                 Err(error) => {
@@ -135,6 +143,38 @@ impl Watch {
                 }
             }
         }
+    }
+
+    /// Joins the events of the changes that are at hand. Sending each by itself would cost many times
+    /// more than rendering it.
+    async fn next_chunk(&mut self) -> Result<Bytes, Error> {
+        if let Some(text) = self.postponed.take() {
+            return Ok(text);
+        }
+        let mut chunk = Vec::new();
+        let mut began = None;
+        loop {
+            let text = self.step().await?;
+            // A copy would not count against the memory for responses.
+            if text.len() >= CHUNK_BYTES {
+                self.postponed = Some(text);
+                break;
+            }
+            let follows_feed = matches!(self.stage, WatchStage::Replay(_) | WatchStage::Changes);
+            let has_next = follows_feed && self.watcher.has_next();
+            if !has_next && chunk.is_empty() {
+                return Ok(text);
+            }
+            chunk.extend_from_slice(&text);
+            let now = self.ops.clock().instant();
+            let is_late = now - *began.get_or_insert(now) >= CHUNK_TIME;
+            if !has_next || is_late || chunk.len() >= CHUNK_BYTES {
+                break;
+            }
+        }
+        // Otherwise other requests would wait until every watcher has sent a whole transaction.
+        tokio::task::yield_now().await;
+        Ok(chunk.into())
     }
 
     /// Returns the next events, if this step has any. What only mirrors do is boxed, to keep
@@ -218,6 +258,8 @@ impl Watch {
     fn render(&self, position: FeedPosition, event: Event<'_>) -> Bytes {
         let mut text = Vec::new();
         (self.options.render)(position, event, &mut text);
+        // It may wait for slow watchers, in memory that is counted by its size.
+        text.shrink_to_fit();
         text.into()
     }
 
@@ -325,6 +367,11 @@ impl Watch {
 
     /// Loads the value of this exact version, if it is still stored.
     async fn load_value(&self, key: &Key, header: &Header) -> Result<Option<Bytes>, StorageError> {
+        // It is usually the current one, which needs neither the history nor another thread.
+        let current = self.ops.store().peek(key).await?.filter(|it| it.header == *header);
+        if let Some(body) = current.and_then(|it| it.body) {
+            return Ok(Some(body));
+        }
         let found = self.ops.store().revision(key, header.version.uuid).await?;
         Ok(found.filter(|revision| revision.header == *header).and_then(|revision| revision.body))
     }

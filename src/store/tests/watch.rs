@@ -68,9 +68,7 @@ async fn a_watcher_sees_only_its_prefix_and_resumes_after_a_restart() {
 async fn the_position_of_a_quiet_watcher_moves_on_with_the_feed() {
     let engine: Arc<dyn Engine> = Arc::new(Memory::default());
     let node = open(&engine, 4096);
-    let mut watcher = watch(&node.0, "quiet", None);
-    let subscribed = soon(watcher.next_until(node.0.store.feed().position())).await;
-    assert!(subscribed.unwrap().is_none(), "nothing changed");
+    let mut watcher = subscribed(&node.0, "quiet").await;
     // Receiving every change here ensures that the dispatcher keeps up with the window.
     let mut loud = watch(&node.0, "loud", None);
     for n in 0..400 {
@@ -103,6 +101,50 @@ async fn a_lagging_watcher_misses_no_events() {
         watcher.position();
     }
     drop(watcher);
+    close(node).await;
+}
+
+/// Returns a watcher that is already subscribed.
+async fn subscribed(opened: &Opened, prefix: &str) -> Watcher {
+    let mut watcher = watch(opened, prefix, None);
+    assert!(soon(watcher.next_until(opened.store.feed().position())).await.unwrap().is_none());
+    watcher
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn watchers_share_the_changes_of_a_large_transaction() {
+    let engine: Arc<dyn Engine> = Arc::new(Memory::default());
+    let node = open(&engine, 1 << 20);
+    let (mut all, mut odd) = (subscribed(&node.0, "").await, subscribed(&node.0, "1").await);
+    let puts = (0..1000).map(|n| put(&format!("{}/{n}", n % 2), b"x"));
+    let success = puts.map(|put| Operation::Write(put.key, put.change)).collect();
+    let txn = Txn { compare: vec![], success, failure: vec![], uuid: None, content_bytes_max: 0 };
+    node.0.store.txn(txn).await.unwrap();
+    for n in (0..1000).step_by(2) {
+        assert_eq!(next(&mut all).await, format!("0/{n}"));
+        let change = soon(all.next()).await.unwrap();
+        assert!(odd.position().position < change.at.position, "resuming would skip it");
+        assert!(Arc::ptr_eq(&change, &soon(odd.next()).await.unwrap()), "{n}");
+    }
+    drop((all, odd));
+    close(node).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stalled_watcher_keeps_limited_memory_and_misses_nothing() {
+    let engine: Arc<dyn Engine> = Arc::new(Memory::default());
+    let node = open(&engine, 1 << 20);
+    let (mut fast, mut stalled) = (subscribed(&node.0, "").await, subscribed(&node.0, "").await);
+    let mut changes = Vec::new();
+    for n in 0..200 {
+        node.0.store.write(put(&n.to_string(), &vec![7; 64 << 10])).await.unwrap();
+        changes.push(Arc::downgrade(&soon(fast.next()).await.unwrap()));
+    }
+    assert_eq!([0, 199].map(|n| changes[n].strong_count()), [0, 1]);
+    for n in 0..200 {
+        assert_eq!(next(&mut stalled).await, n.to_string());
+    }
+    drop((fast, stalled));
     close(node).await;
 }
 

@@ -1,8 +1,8 @@
 //! Delivers changes to watchers, in order. Changes to internal keys are left out.
 //!
 //! A single dispatcher task reads the feed and queues each change only for the subscribers that
-//! match its key. A watcher whose queue overflows is unsubscribed. It then resubscribes and catches
-//! up from disk, so a slow watcher never blocks the writer or other watchers.
+//! match its key. A watcher whose queue overflows, or whose changes are evicted, resubscribes and
+//! catches up from disk. So a slow watcher never blocks the writer or other watchers.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -15,12 +15,15 @@ use super::Feed;
 use super::reader::{FeedReader, Missed};
 use crate::api::{Maintenance, Store};
 use crate::state::WatchedChange;
-use crate::state::watchers::retain;
+use crate::state::watchers::{Delivery, retain};
 use crate::types::{FeedPosition, Scope};
 use kvs_core::model::Prefix;
 
 /// The capacity of a watcher's queue.
-const QUEUE_CHANGES_MAX: usize = 256;
+const QUEUE_DELIVERIES_MAX: usize = 1024;
+/// The most changes that are dispatched together. Even with the largest values that events show,
+/// they fit in the memory for waiting changes.
+const DISPATCH_CHANGES_MAX: usize = 128;
 /// The capacity of a watcher's catch-up buffer. It is small because all watchers may be catching up
 /// at once after a restart.
 const BACKLOG_CHANGES_MAX: usize = 32;
@@ -32,7 +35,9 @@ pub struct Subscription {
     store: Store,
     scope: Scope,
     /// Closed by the dispatcher if it overflows.
-    queue: mpsc::Receiver<Arc<WatchedChange>>,
+    queue: mpsc::Receiver<Delivery>,
+    /// The rest of the delivery that a watcher has last taken from the queue.
+    opened: Option<Delivery>,
     /// The queue receives the changes after this position.
     after: u64,
 }
@@ -43,7 +48,8 @@ impl Subscription {
         let mut registry = store.shared.feed.watchers.lock();
         let (queues, name) = registry.at(&scope);
         queues.entry(Arc::from(name)).or_default().push(sender);
-        Self { store: store.clone(), scope, queue, after: registry.dispatched.position }
+        let after = registry.dispatched.position;
+        Self { store: store.clone(), scope, queue, opened: None, after }
     }
 
     /// Waits until something may have changed since the previous call. Cancel safe.
@@ -74,7 +80,7 @@ pub struct Watcher {
     prefix: Prefix,
     /// Every matching change up to this position has been returned or is in `backlog`.
     read: FeedPosition,
-    /// Changes read from disk but not yet returned.
+    /// Changes read but not yet returned.
     backlog: VecDeque<Arc<WatchedChange>>,
     /// Changes between `read` and the start of this subscription have to come from disk.
     live: Option<Subscription>,
@@ -99,13 +105,13 @@ impl Maintenance {
         let watchers = &self.store.shared.feed.watchers;
         let mut reader = FeedReader::after(&self.store, watchers.lock().dispatched);
         while let Some(next) = stop.run_until_cancelled(reader.next()).await {
-            match next {
-                Ok(entry) => watchers.lock().dispatch(entry),
-                Err(Missed { .. }) => watchers.lock().clear(reader.position()),
-            }
-            while let Some(entry) = reader.try_next() {
-                watchers.lock().dispatch(entry);
-            }
+            let Ok(first) = next else {
+                watchers.lock().clear(reader.position());
+                continue;
+            };
+            let entries = std::iter::once(first).chain(std::iter::from_fn(|| reader.try_next()));
+            let entries: Vec<_> = entries.take(DISPATCH_CHANGES_MAX).collect();
+            watchers.lock().dispatch(&entries);
         }
     }
 }
@@ -118,24 +124,22 @@ impl Watcher {
     /// end of the feed.
     pub async fn next(&mut self) -> Result<Arc<WatchedChange>, Missed> {
         loop {
-            if let Some(change) = self.backlog.pop_front() {
+            if self.has_next()
+                && let Some(change) = self.backlog.pop_front()
+            {
                 return Ok(change);
             }
-            let Some(live) = self.live.as_mut().filter(|live| live.after <= self.read.position)
-            else {
-                self.catch_up().await?;
-                continue;
-            };
-            match live.queue.recv().await {
-                Some(change) if change.entry.position > self.read.position => {
-                    self.read.position = change.entry.position;
-                    return Ok(change);
-                }
-                // Already read from disk.
-                Some(_) => {}
-                None => self.live = None,
+            match self.live.as_mut().filter(|live| live.after <= self.read.position) {
+                Some(live) => live.opened = live.queue.recv().await,
+                None => self.catch_up().await?,
             }
         }
+    }
+
+    /// Whether the next change is in memory, so that it needs no waiting.
+    pub fn has_next(&mut self) -> bool {
+        while self.backlog.is_empty() && self.take_queued() {}
+        !self.backlog.is_empty()
     }
 
     /// Like [`Self::next`], but returns `None` once it has returned all changes up to `end`, which
@@ -150,7 +154,9 @@ impl Watcher {
         // Until there is a subscription, the position has not been checked, and may be another node's.
         while self.backlog.is_empty() && (self.live.is_none() || self.read.position < end.position)
         {
-            if !self.take_queued(end) {
+            if !self.take_queued()
+                && (self.live.is_none() || self.position().position < end.position)
+            {
                 self.catch_up().await?;
             }
         }
@@ -158,19 +164,29 @@ impl Watcher {
         Ok(if is_due { self.backlog.pop_front() } else { None })
     }
 
-    /// Moves towards `end` without reading the disk. Returns whether that was possible.
-    fn take_queued(&mut self, end: FeedPosition) -> bool {
+    /// Moves on without waiting or reading the disk. Returns whether that was possible.
+    fn take_queued(&mut self) -> bool {
         let Some(live) = self.live.as_mut().filter(|live| live.after <= self.read.position) else {
             return false;
         };
-        match live.queue.try_recv() {
-            Ok(change) if change.at.position > self.read.position => {
-                self.read.position = change.at.position;
-                self.backlog.push_back(change);
+        let next = match live.opened.take().map_or_else(|| live.queue.try_recv(), Ok) {
+            Ok(delivery) => {
+                // After an eviction, this is where catching up begins.
+                self.read.position = self.read.position.max(delivery.after);
+                delivery.split_first()
             }
-            Ok(_) => {}
-            Err(TryRecvError::Empty) => return self.position().position >= end.position,
-            Err(TryRecvError::Disconnected) => self.live = None,
+            Err(TryRecvError::Empty) => return false,
+            Err(TryRecvError::Disconnected) => None,
+        };
+        let Some((change, rest)) = next else {
+            self.live = None;
+            return false;
+        };
+        live.opened = rest;
+        // It may have been read from disk already.
+        if change.at.position > self.read.position {
+            self.read.position = change.at.position;
+            self.backlog.push_back(change);
         }
         true
     }
@@ -181,7 +197,8 @@ impl Watcher {
         let dispatched = self.store.shared.feed.watchers.lock().dispatched;
         // A closed queue may have missed changes, even if it is empty.
         let is_drained = |live: &Subscription| {
-            live.after <= self.read.position && live.queue.is_empty() && !live.queue.is_closed()
+            let is_empty = live.opened.is_none() && live.queue.is_empty();
+            live.after <= self.read.position && is_empty && !live.queue.is_closed()
         };
         if self.backlog.is_empty() && self.live.as_ref().is_some_and(is_drained) {
             self.read.position = self.read.position.max(dispatched.position);
@@ -198,7 +215,7 @@ impl Watcher {
             Subscription::subscribe(
                 &self.store,
                 Scope::Below(self.prefix.clone()),
-                QUEUE_CHANGES_MAX,
+                QUEUE_DELIVERIES_MAX,
             )
         });
         let entries = self.store.feed().read_or_skip(&mut self.read, READ_ENTRIES).await?;
@@ -214,7 +231,7 @@ impl Watcher {
             assert!(entry.position > self.read.position, "the window is read in order");
             self.read.position = entry.position;
             if self.prefix.names_or_covers(&entry.key) && !entry.key.is_internal() {
-                self.backlog.push_back(WatchedChange::new(Arc::new(entry), self.read.epoch));
+                self.backlog.push_back(WatchedChange::new(entry, self.read.epoch));
             }
         }
         Ok(())
