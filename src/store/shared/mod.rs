@@ -16,8 +16,8 @@ use crate::format::expiry::read_index;
 use crate::format::meta;
 use crate::state::{
     AdmissionState, AuditLog, BackupWorker, CachedMeta, CausalState, DiskState, FeedState,
-    FeedWindow, Holds, Identity, LargeReads, OwnReports, RecordCache, Root, RunningScans,
-    SavedTree, SitesState, SyncState, SystemState, Tree, VoteState, identity,
+    FeedWindow, Holds, Identity, LargeReads, OwnReports, PatchTurns, RecordCache, Root,
+    RunningScans, SavedTree, SitesState, SyncState, SystemState, Tree, VoteState, identity,
 };
 use crate::types::{Change, Settings, WriteError};
 use kvs_core::model::status::NodeMode;
@@ -83,6 +83,7 @@ pub(crate) struct Shared {
     pub backup_lists: BackupWorker,
     pub comparisons: Semaphore,
     pub read_only_comparisons: Semaphore,
+    pub patch_turns: PatchTurns,
     pub large_reads: LargeReads,
     pub reading_threads: blocking::Pool,
 }
@@ -136,6 +137,7 @@ impl Shared {
             backup_lists: BackupWorker::default(),
             comparisons: Semaphore::new(COMPARISONS_MAX),
             read_only_comparisons: Semaphore::new(1),
+            patch_turns: PatchTurns::default(),
             large_reads: LargeReads::default(),
             reading_threads: blocking::Pool::new(settings.reading_threads_max),
             engine,

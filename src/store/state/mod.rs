@@ -23,6 +23,7 @@ mod sites;
 pub(crate) mod strong_keys;
 mod system;
 pub(crate) mod tree;
+mod turns;
 mod votes;
 pub(crate) mod watchers;
 
@@ -47,5 +48,6 @@ pub(crate) use sessions::{SyncState, UnionLimits};
 pub(crate) use sites::{PublicSums, SitesState};
 pub(crate) use system::SystemState;
 pub(crate) use tree::{Root, Tree};
+pub(crate) use turns::{PatchTurns, Turn};
 pub(crate) use votes::{VoteChanges, VoteState};
 pub use watchers::WatchedChange;

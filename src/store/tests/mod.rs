@@ -8,6 +8,7 @@ mod expiry;
 mod feed;
 mod model_based;
 mod past;
+mod patches;
 mod ranges;
 mod rules;
 mod schema;

@@ -2,8 +2,9 @@
 //! spares the writer most of its disk reads.
 //!
 //! Comparing or patching large JSON values would stall the writer, so this file does that work
-//! first on another thread. The writer uses the result only if the record has not changed since.
-//! A [`read_only`] transaction never makes a write wait for that work.
+//! first on another thread. The writer uses the result only if the record has not changed since,
+//! so such patches of one key take turns. A [`read_only`] transaction never makes a write wait for
+//! that work.
 
 pub(super) mod prefetch;
 mod range;
@@ -12,12 +13,14 @@ mod read_only;
 use std::pin::pin;
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::{Store, writer_failed};
 use crate::engine::StorageError;
 use crate::format::{Body, Stored};
+use crate::state::Turn;
 use crate::types::{
     Change, Operation, PATCH_WORK_BYTES, PatchChange, RequestId, Txn, TxnDone, Write, WriteError,
 };
@@ -68,10 +71,12 @@ impl Store {
         let mut waiter =
             wait.map(|wait| Waiter::new(self.jobs.clone(), wait, conditions.collect()));
         let arrived_at = self.shared.clock.instant();
+        let mut turn = None;
         loop {
             let action = |reply| Action::Write(write.clone(), reply);
             let result = {
-                let submit = pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at));
+                let submit =
+                    pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at, turn));
                 self.with_prefetch(|| Prefetch::of_write(&write), submit).await
             };
             let (Err(WriteError::PatchNeedsWork), Change::Patch(change)) =
@@ -79,6 +84,8 @@ impl Store {
             else {
                 return result;
             };
+            turn = Some(self.shared.patch_turns.take([&write.key].into()).await);
+            self.check_cancelled()?;
             let _permit = self.shared.comparisons.acquire().await;
             let mut work_bytes = PATCH_WORK_BYTES;
             self.prepare_patch(&write.key, change, &mut work_bytes).await?;
@@ -116,15 +123,17 @@ impl Store {
             return Box::pin(self.read_only_txn(txn, &on_values, waiter)).await;
         }
         let arrived_at = self.shared.clock.instant();
+        let mut turn = None;
         loop {
             let action = |reply| Action::Txn(txn.clone(), reply);
             let result = {
-                let submit = pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at));
+                let submit =
+                    pin!(self.submit(action, id, &on_values, &mut waiter, arrived_at, turn));
                 self.with_prefetch(|| Prefetch::of_txn(&txn), submit).await
             };
             match result {
                 Err(WriteError::PatchNeedsWork) => {
-                    self.prepare_patches(Arc::make_mut(&mut txn)).await?;
+                    turn = Some(self.prepare_patches(Arc::make_mut(&mut txn)).await?);
                 }
                 result => return result,
             }
@@ -132,7 +141,8 @@ impl Store {
     }
 
     /// Evaluates the conditions `on_values` and submits the request, repeating both if a record
-    /// changed in between.
+    /// changed in between. The `turn` lasts for the first attempt only, so that a patch that keeps
+    /// losing to other writes does not hold up faster ones.
     async fn submit<T>(
         &self,
         action: impl Fn(ResultSender<Option<T>>) -> Action,
@@ -140,6 +150,7 @@ impl Store {
         on_values: &[(Key, Condition)],
         waiter: &mut Option<Waiter>,
         arrived_at: Instant,
+        mut turn: Option<Turn>,
     ) -> Result<T, WriteError> {
         let mut rounds = 0;
         loop {
@@ -151,7 +162,8 @@ impl Store {
             let waiter = waiter.as_mut().filter(|waiter| !waiter.is_over);
             // A waiting request is compared as often as its key changes.
             rounds += u32::from(waiter.is_none());
-            let submitted = self.submit_once(&action, id, comparisons, waiter, arrived_at);
+            let submitted =
+                self.submit_once(&action, id, comparisons, waiter, arrived_at, turn.take());
             if let Some(result) = submitted.await? {
                 return Ok(result);
             }
@@ -166,10 +178,9 @@ impl Store {
         comparisons: Option<Vec<Comparison>>,
         waiter: Option<&mut Waiter>,
         arrived_at: Instant,
+        turn: Option<Turn>,
     ) -> Result<Option<T>, WriteError> {
-        if self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
-            return Err(WriteError::ShuttingDown);
-        }
+        self.check_cancelled()?;
         let ticket = waiter.as_ref().map(|waiter| waiter.ticket.clone());
         let (reply, response) = oneshot::channel();
         // A request that waits for its conditions is slow by choice, not a sign of overload.
@@ -185,10 +196,29 @@ impl Store {
         });
         self.jobs.send(job).await.map_err(|_| WriteError::ShuttingDown)?;
         let response = match waiter {
-            Some(waiter) => waiter.receive(response).await,
+            Some(waiter) => {
+                // Boxed to keep the future of an ordinary write small.
+                let end = OptionFuture::from(turn.map(|turn| Box::pin(self.end_turn(turn))));
+                tokio::join!(biased; waiter.receive(response), end).0
+            }
             None => response.await,
         };
         response.map_err(writer_failed)?
+    }
+
+    /// Ends a turn once the writer has decided or parked the request. A parked request may be waiting
+    /// for the very patch that is next in line.
+    async fn end_turn(&self, turn: Turn) {
+        // The empty job is a barrier. It only fails if nothing can be committed.
+        let _ = self.run(None, |_| Ok(())).await;
+        drop(turn);
+    }
+
+    fn check_cancelled(&self) -> Result<(), WriteError> {
+        if self.is_cancelled.as_ref().is_some_and(|is_cancelled| is_cancelled()) {
+            return Err(WriteError::ShuttingDown);
+        }
+        Ok(())
     }
 
     /// Evaluates conditions on values. Only those that are much work wait in the `queue`.
@@ -242,7 +272,13 @@ impl Store {
         Ok(Some(comparisons))
     }
 
-    async fn prepare_patches(&self, txn: &mut Txn) -> Result<(), WriteError> {
+    /// Waits for the turn at the keys that `txn` patches, and prepares those patches.
+    async fn prepare_patches(&self, txn: &mut Txn) -> Result<Turn, WriteError> {
+        let operations = txn.success.iter().chain(&txn.failure);
+        let patches = operations.filter(|it| matches!(it, Operation::Write(_, Change::Patch(_))));
+        let keys = patches.map(Operation::key).collect();
+        let turn = self.shared.patch_turns.take(keys).await;
+        self.check_cancelled()?;
         let _permit = self.shared.comparisons.acquire().await;
         let mut work_bytes = PATCH_WORK_BYTES;
         for operations in [&mut txn.success, &mut txn.failure] {
@@ -253,7 +289,7 @@ impl Store {
                 bytes_left = bytes_left.checked_sub(size).ok_or(WriteError::ContentTooLarge)?;
             }
         }
-        Ok(())
+        Ok(turn)
     }
 
     /// Patches the current value of `key`, saves the result in `change` and returns its size. The

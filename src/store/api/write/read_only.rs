@@ -31,7 +31,7 @@ impl Store {
             let action = |reply| Action::Txn(txn.clone(), reply);
             // Its time in that queue is no sign of an overloaded writer.
             let now = self.shared.clock.instant();
-            let submitted = self.submit_once(action, None, comparisons, waiter.as_mut(), now);
+            let submitted = self.submit_once(action, None, comparisons, waiter.as_mut(), now, None);
             if let Some(done) = submitted.await? {
                 return Ok(done);
             }
