@@ -62,7 +62,7 @@ async fn a_list_of_folders_skips_no_name_and_its_index_covers_only_what_they_hol
     create_session(client, &json!({})).await;
     assert_eq!(index_of(&client.get(top).await), index, "a session shows");
 
-    client.put("/kv/b/d?ttl=1s", "").await.expect(201);
+    client.put("/kv/b/d?ttl=1s", "x").await.expect(201);
     let with_brief = index_of(&client.get(top).await);
     if with_brief != index {
         let expired = client.get(&format!("{top}&index={with_brief}&wait=10m")).await;
