@@ -161,28 +161,32 @@ impl LossReports<'_> {
         let mut reports = Vec::new();
         let mut content_bytes = 0;
         let mut has_more = false;
+        let sought = self.store.shared.own_reports.lock().seek(prefix).unwrap_or_default();
         // Starting before the first report would step over a deletion marker for each evicted one.
-        let from = first.max(position + 1);
-        log::read(engine, FAMILY, from, |number, raw| {
-            has_more = true;
-            let report = StoredReport::of_entry(raw)?;
-            // Watches load a single report and identify it by the position where the page ends.
-            if report.is_none() && reports.len() >= limit {
-                return Ok(false);
-            }
-            if let Some(report) = report.filter(|report| prefix.names_or_covers(&report.key)) {
-                content_bytes += report.page_bytes();
-                let is_full = !reports.is_empty() && content_bytes > content_bytes_max as u64;
-                if reports.len() >= limit || is_full {
+        let mut start = Some(first.max(position + 1));
+        while let Some(from) = start.take() {
+            log::read(engine, FAMILY, from, |number, raw| {
+                has_more = true;
+                let report = StoredReport::of_entry(raw)?;
+                // Watches load a single report and identify it by the position where the page ends.
+                if report.is_none() && reports.len() >= limit {
                     return Ok(false);
                 }
-                reports.push((number, report));
-            }
-            truncated |= number != position + 1;
-            position = number;
-            has_more = false;
-            Ok(true)
-        })?;
+                if let Some(report) = report.filter(|report| prefix.names_or_covers(&report.key)) {
+                    content_bytes += report.page_bytes();
+                    let is_full = !reports.is_empty() && content_bytes > content_bytes_max as u64;
+                    if reports.len() >= limit || is_full {
+                        return Ok(false);
+                    }
+                    reports.push((number, report));
+                }
+                truncated |= number != position + 1;
+                has_more = false;
+                position = if reports.len() < limit { sought.after(number) - 1 } else { number };
+                start = (position > number).then_some(position + 1);
+                Ok(start.is_none())
+            })?;
+        }
         if !has_more && position + 1 < next {
             position = next - 1;
             truncated = true;

@@ -6,7 +6,7 @@
 //! memory, and is updated when it is used.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::ops::ControlFlow;
 
@@ -22,7 +22,7 @@ use crate::format::{MemberReport, StoredReport, log};
 use crate::state::own_reports::LARGE_BYTES_MIN;
 use crate::types::{Base, CURRENT_BYTES_MAX, FeedPosition, Superseded};
 use kvs_core::model::record::RecordHash;
-use kvs_core::model::site::{KeyRange, SiteNumber, below};
+use kvs_core::model::site::{KeyRange, SiteNumber, below, only};
 use kvs_core::model::{Key, NodeId, Timestamp};
 use kvs_core::proto::merkle::Sum;
 use kvs_core::proto::reconcile::Replica as _;
@@ -34,6 +34,8 @@ const SITE_REPORTS_MAX: usize = 1000;
 const REPORTS_MAX: usize = 100_000;
 /// How many reports are evicted in one commit.
 const EVICTED_MAX: usize = 1024;
+/// After more changes than this, the members' folder is examined instead of the feed.
+const CHANGES_MAX: usize = 1024;
 
 /// What the index knows about a report.
 #[derive(Debug)]
@@ -75,8 +77,8 @@ impl SharedReport {
 struct Examined {
     /// The sum of their range, and its share of the index, at that time.
     state: (Sum, usize),
-    /// The number of each record's report, if it is valid.
-    numbers: BTreeMap<(Key, RecordHash), Option<u64>>,
+    /// The hash of each record, and the number of its report if that is valid.
+    numbers: BTreeMap<Key, (RecordHash, Option<u64>)>,
     has_more: bool,
 }
 
@@ -87,6 +89,8 @@ pub struct SharedReports {
     epoch: u64,
     last: u64,
     sum: Sum,
+    /// The members' folder is up to date with the changes up to here.
+    position: Option<FeedPosition>,
     /// `None` stands for the members.
     folders: BTreeMap<Option<SiteNumber>, Examined>,
     reports: BTreeMap<u64, SharedReport>,
@@ -107,7 +111,36 @@ impl SharedReports {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn update_members(&mut self, store: &Store) -> Result<(), StorageError> {
-        self.update_folder(store, None, REPORTS_MAX)
+        let position = store.feed().position();
+        // Examining a large folder after each dismissal would make clearing it quadratic.
+        if let Some(places) = self.changed_places(store, position) {
+            let mut records = Vec::new();
+            for place in &places {
+                records.extend(first_live(store, &only(place.as_bytes()), 1)?);
+            }
+            if !places.is_empty() {
+                self.replace(store, None, &places, records)?;
+            }
+        } else {
+            self.update_folder(store, None, REPORTS_MAX)?;
+        }
+        self.position = Some(position);
+        Ok(())
+    }
+
+    /// The places of the members' reports that have changed since the last update, in order. Returns
+    /// `None` if the feed cannot tell cheaply, or if the index may be too small for the folder.
+    fn changed_places(&self, store: &Store, until: FeedPosition) -> Option<Vec<Key>> {
+        let (since, examined) = (self.position?, self.folders.get(&None)?);
+        if since == until {
+            return Some(Vec::new());
+        }
+        if until.position.checked_sub(since.position)? > CHANGES_MAX as u64 || examined.has_more {
+            return None;
+        }
+        let keys = store.feed().read(since, CHANGES_MAX).ok()??.into_iter().map(|it| it.key);
+        let places: BTreeSet<_> = keys.filter(is_member_report).collect();
+        (examined.numbers.len() + places.len() <= REPORTS_MAX).then(|| Vec::from_iter(places))
     }
 
     /// Like [`Self::update`], for the sites' reports alone.
@@ -159,19 +192,38 @@ impl SharedReports {
         let mut records = first_live(store, &range, share + 1)?;
         examined.has_more = records.len() > share;
         records.truncate(share);
-        examined.numbers.retain(|record, number| {
-            let stays = records.binary_search(record).is_ok();
-            if let (false, Some(number)) = (stays, number) {
-                self.reports.remove(number);
+        let known: Vec<_> = examined.numbers.keys().cloned().collect();
+        self.replace(store, site, &known, records)?;
+        self.folders.entry(site).or_default().state = state;
+        Ok(())
+    }
+
+    /// Brings the `places` in a folder up to date, given the live `records` there and at new places.
+    fn replace(
+        &mut self,
+        store: &Store,
+        site: Option<SiteNumber>,
+        places: &[Key],
+        mut records: Vec<(Key, RecordHash)>,
+    ) -> Result<(), StorageError> {
+        let examined = self.folders.entry(site).or_default();
+        examined.state = Default::default();
+        for place in places {
+            if let Some(&(hash, number)) = examined.numbers.get(place)
+                && records.binary_search(&(place.clone(), hash)).is_err()
+            {
+                examined.numbers.remove(place);
+                if let Some(number) = number {
+                    self.reports.remove(&number);
+                }
             }
-            stays
-        });
-        records.retain(|record| !examined.numbers.contains_key(record));
+        }
+        records.retain(|(place, _)| !examined.numbers.contains_key(place));
         let mut found = Vec::new();
         for (place, hash) in records {
             match read(store, &place)? {
                 Some((_, report)) if !is_in_own_log(store, &report)? => found.push((hash, report)),
-                _ => drop(examined.numbers.insert((place, hash), None)),
+                _ => drop(examined.numbers.insert(place, (hash, None))),
             }
         }
         found.sort_by_key(|(_, report)| (report.at, report.key.clone()));
@@ -180,10 +232,9 @@ impl SharedReports {
                 self.epoch = u64::from_le_bytes(store.shared.clock.random());
             }
             self.last += 1;
-            examined.numbers.insert((report.place.clone(), hash), Some(self.last));
+            examined.numbers.insert(report.place.clone(), (hash, Some(self.last)));
             self.reports.insert(self.last, report);
         }
-        examined.state = state;
         Ok(())
     }
 
@@ -201,8 +252,8 @@ impl SharedReports {
     /// The sites' reports of a lost write.
     pub fn of_sites(&self, key: &Key, uuid: Uuid) -> impl Iterator<Item = &SharedReport> {
         let sites = self.folders.range((Excluded(None), Unbounded));
-        let numbers = sites.flat_map(|(_, examined)| examined.numbers.values().flatten());
-        let reports = numbers.filter_map(|number| self.reports.get(number));
+        let numbers = sites.flat_map(|(_, examined)| examined.numbers.values());
+        let reports = numbers.filter_map(|(_, number)| self.reports.get(number.as_ref()?));
         reports.filter(move |report| report.uuid == uuid && report.key == *key)
     }
 

@@ -90,6 +90,7 @@ impl WriteBatch<'_> {
         self.remove_report(number, size, Some(&report));
         let log = &mut self.pending.cached_meta.reports;
         log.attach(&mut self.overlay, FAMILY, &log::entry_key(number), &[]);
+        self.pending.own_reports.note_dismissed(number);
         self.audit("dismiss", &report.key, report.lost.version);
         Ok(true)
     }

@@ -107,7 +107,7 @@ pub(crate) fn member_stem(key: &Key, uuid: Uuid) -> String {
 }
 
 /// Tells apart the writes of a transaction, which share their uuid.
-pub(crate) fn hash_of(key: &Key) -> u64 {
+fn hash_of(key: &Key) -> u64 {
     u64::from_le_bytes(
         blake3::hash(key.as_bytes()).as_bytes().first_chunk().copied().unwrap_or_default(),
     )

@@ -1,7 +1,9 @@
 //! Tests how members replicate their reports, resolve them, and make room for them.
 
 use std::ops::ControlFlow;
+use std::sync::atomic::Ordering;
 
+use super::damage::Recording;
 use super::*;
 use crate::format::records::visit_headers;
 use kvs_core::model::Prefix;
@@ -90,6 +92,45 @@ async fn another_member_resolves_a_conflict_of_eight_edits_on_each_side() {
     assert_eq!(resolve(header_of(other, "a").version.uuid).await.unwrap(), Resolution::NoReport);
     send_all(other, loser).await;
     assert_eq!((own(loser), of_others(other)), (Vec::new(), Vec::new()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn finding_a_report_after_a_dismissal_reads_neither_the_log_nor_the_folder() {
+    const REPORTS: usize = 300;
+    let engines = [(); 2].map(|()| Arc::new(Recording::default()));
+    let n1 = &member(engines[0].clone(), "n1", 1, 1 << 20).store;
+    let n2 = &member(engines[1].clone(), "n2", 2, 1 << 20).store;
+    let visited = || engines.iter().map(|it| it.visited.swap(0, Ordering::Relaxed)).sum::<u64>();
+    let mut lost = Vec::new();
+    for at in 0..REPORTS {
+        lost.push(lose(n1, &format!("k/{at}"), b"lost").await);
+    }
+    send_all(n1, n2).await;
+    let mut index = SharedReports::default();
+    index.update(n2).unwrap();
+
+    for at in [0, 20, REPORTS - 1] {
+        n2.reports().dismiss(lost[at].clone()).await.unwrap();
+    }
+    send_all(n2, n1).await;
+    for at in ["k/2/x", "k/2-x", "k/2"] {
+        lose(n1, at, b"later").await;
+    }
+    send_all(n1, n2).await;
+    visited();
+    index.update_members(n2).unwrap();
+    let page = n1.reports().page_now(&Prefix::parse("k/2").unwrap(), None, 9, 999).unwrap();
+    let visited = visited();
+    assert!(visited < 50, "{visited} entries were read");
+
+    let keys: Vec<_> = page.items.iter().map(|report| report.key.as_str()).collect();
+    assert_eq!(keys, ["k/2", "k/2/x", "k/2"]);
+    assert_eq!((page.next.position, page.truncated), (REPORTS as u64 + 3, false));
+    let mut indexed: Vec<_> = index.after(None).map(|(_, it)| (it.key.clone(), it.uuid)).collect();
+    let logged = own(n1).into_iter().map(|it| (it.key, it.lost.header.version.uuid));
+    indexed.sort();
+    assert_eq!(indexed, Vec::from_iter(logged.collect::<std::collections::BTreeSet<_>>()));
+    assert_eq!(indexed.len(), REPORTS);
 }
 
 #[tokio::test(flavor = "multi_thread")]
