@@ -349,6 +349,20 @@ run_appends() {
         "$kvs_tools/appends/bin/python" tests/bench/log.py "$release" "$@"
 }
 
+run_breadth() {
+    local binary=$release
+    if [[ -f ${1:-} ]]; then
+        binary=$1 && shift
+    elif [[ ! ${KVS_TEST_BIN:-} ]]; then
+        cargo build --locked --release --bin kvs --example driver || return 1
+    fi
+    local -x PATH=$PATH
+    prepare_peers
+    prepare_pytest
+    prepare_clients
+    "$kvs_tools/pytest/bin/python3" -B tests/bench/breadth "$binary" "$@"
+}
+
 run_bench() {
     local names=("$@") name started failed=()
     (($# > 0)) || names=(peers growth reconcile rollout)

@@ -13,7 +13,6 @@ import asyncio
 import http.client
 import json
 import os
-import random
 import re
 import statistics
 import subprocess
@@ -23,7 +22,6 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
@@ -34,6 +32,7 @@ sys.path[:0] = [str(ROOT / "tests/e2e"), str(ROOT / "src/clients/python")]
 
 # ruff: noqa: E402
 import nats
+from common import Sale, cpu_time, encode, make_sales, row, table
 from kvs_client import Client
 from links.cases import WAN
 from links.nats import CLIENTS, LEAVES, Server
@@ -49,48 +48,12 @@ POLLS, POLL_SECONDS = 200, 3  # a comparison of polls ends at whichever comes fi
 QUIET_BYTES, QUIET_SECONDS = 2000, 2  # a link with less traffic only carries heartbeats
 LINKS: dict[str, dict[str, float]] = {"lan": {}, "slow": {"kbit": 1000, **WAN}}
 
-Sale = dict[str, Any]
 Clusters = Callable[[], AbstractContextManager[Cluster]]
-
-
-def make_sales(count: int) -> list[Sale]:
-    """The same sales in every run. Their fields vary, so compression cannot flatter a result."""
-    draw, at, sales = random.Random(1), datetime(2026, 1, 5, 8), []
-    for receipt in range(count):
-        at += timedelta(seconds=draw.randrange(60))
-        sales.append(
-            {
-                "receipt": receipt,
-                "at": f"{at.isoformat()}Z",
-                "till": draw.randrange(1, 5),
-                "sku": f"{draw.randrange(10**6):06}",
-                "quantity": draw.randrange(1, 4),
-                "total": draw.randrange(50, 20_000),
-                "paid": draw.choice(["card", "cash"]),
-            }
-        )
-    return sales
-
-
-def encode(value: object) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode()
-
-
-def row(*cells: object) -> None:
-    print("|", " | ".join(map(str, cells)), "|", flush=True)
-
-
-def table(*titles: str) -> None:
-    print(f"\nLoad average: {os.getloadavg()[0]:.1f}\n")
-    row(*titles)
-    print("|---|" + "--:|" * (len(titles) - 1))
 
 
 def cpu_seconds(*servers: Node | Server) -> list[float]:
     """The CPU time so far of each server, and then of this process."""
-    stats = [Path(f"/proc/{server.process.pid}/stat").read_text() for server in servers]
-    ticks = [sum(map(int, stat.rpartition(")")[2].split()[11:13])) for stat in stats]
-    return [*(count / os.sysconf("SC_CLK_TCK") for count in ticks), time.process_time()]
+    return [*(cpu_time(server.process.pid) for server in servers), time.process_time()]
 
 
 def growth(before: Sequence[float], after: Sequence[float]) -> list[float]:
