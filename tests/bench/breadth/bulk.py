@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import cache, partial
 
 from common import encode
 
@@ -121,14 +121,14 @@ def in_batches(scene: Scene, count: int) -> Iterator[Row]:
     yield Row(Work(name, http, lambda it: send(it.puts()), scene.has, new), puts, 2)
     for db in scene.libraries:
         run = lambda it, db=db: db("batch", operations=it.puts())
-        yield Row(Work(name, db, run, scene.has, new), puts, 2)
+        yield Row(Work(name, db, run, scene.has, new), puts)
     txn = Work("transaction of gets", http, lambda _: http(txns(gets)[0]), has_values)
     name = "batch of gets"
     yield Row(Work(name, http, lambda _: send(gets), has_values), txn, 3)
     for db in scene.libraries:
         run = lambda _, db=db: db("batch", operations=gets)
         check = lambda _, rows: rows == [[text] for text in data.values.values()]
-        yield Row(Work(name, db, run, check), txn, 3)
+        yield Row(Work(name, db, run, check), txn)
 
 
 def lists(scene: Scene, data: Data, yardstick: Work, target: float = 5) -> Iterator[Row]:
@@ -151,6 +151,20 @@ def lists(scene: Scene, data: Data, yardstick: Work, target: float = 5) -> Itera
         yield Row(listing, yardstick, target)
 
 
+def in_etcd(scene: Scene, data: Data) -> Work:
+    def before() -> Data:
+        etcd_puts(scene, data)
+        return data
+
+    return Work("range", scene.etcd, partial(etcd_scan, scene), is_in_etcd, cache(before))
+
+
+def documents(scene: Scene, count: int) -> Iterator[Row]:
+    """Values of this size are stored apart from their keys."""
+    data = scene.store(scene.data(count, 500))
+    yield Row(raw_scan(scene, data, name="scan of 500 bytes each"), in_etcd(scene, data))
+
+
 def scans(scene: Scene, count: int) -> Iterator[Row]:
     http, consul, data = scene.http, scene.consul, scene.store(scene.data(count))
     raw = raw_scan(scene, data)
@@ -158,8 +172,7 @@ def scans(scene: Scene, count: int) -> Iterator[Row]:
     def in_all(_: None, pages: list[bytes]) -> bool:
         return texts(it for page in pages for it in json.loads(page)["items"]) == data.values
 
-    etcd_puts(scene, data)
-    yield Row(raw, Work("range", scene.etcd, partial(etcd_scan, scene), is_in_etcd, lambda: data))
+    yield Row(raw, in_etcd(scene, data))
     path = f"/scan/{data.prefix}?values=true"
     yield Row(Work("scan in pages", http, lambda _: scene.pages(path), in_all), raw)
     recurse = Work(
@@ -210,5 +223,6 @@ CASES = [
     Case("transactions", transactions, (200, 2000)),
     Case("batches", in_batches, (200, 2000)),
     Case("scans", scans, (5000, 50_000)),
+    Case("documents", documents, (5000, 50_000)),
     Case("folders", folders, (10_000, 100_000)),
 ]

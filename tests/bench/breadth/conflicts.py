@@ -86,7 +86,8 @@ def dismissals(scene: Scene, count: int) -> Iterator[Row]:
     conflict(scene, [many])
 
     has_all = lambda _, found: {it["key"] for it in found} == set(many.values)
-    copies = raw_scan(scene, scene.store(scene.data(3 * count)), name="scan of their three values")
+    values = scene.store(scene.data(3 * len(many.values)))
+    copies = raw_scan(scene, values, name="scan of their three values")
     for name, via in [("list reports", http), ("list another member's reports", other)]:
         run = lambda _, via=via: reports(via, many.prefix)
         yield Row(Work(name, via, run, lambda _, pages: has_all(_, items(pages))), copies)
@@ -95,7 +96,11 @@ def dismissals(scene: Scene, count: int) -> Iterator[Row]:
     for db in scene.libraries:
         run = lambda _, db=db: db("reports", key=many.prefix)
         check = lambda _, rows: {it[0] for it in rows} == set(many.values)
-        yield Row(Work("list reports", db, run, check), copies)
+        # The driver prints every report, so the yardstick goes through it too.
+        entries = lambda _, db=db: db("entries", key=values.prefix)
+        is_whole = lambda _, rows: len(rows) == len(values.values)
+        yardstick = Work("list of their three values", db, entries, is_whole)
+        yield Row(Work("list reports", db, run, check), yardstick)
     keys = [*many.values]
     for work, yardstick in zip(works("find and dismiss a report{}"), yardsticks, strict=True):
         yield Row(work, yardstick, 3)

@@ -1,6 +1,5 @@
 """Between keys and files: imports, exports, rollouts and backups."""
 
-import json
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -116,8 +115,8 @@ def backups(scene: Scene, count: int) -> Iterator[Row]:
     http, cli, data = scene.http, scene.cli, scene.store(scene.data(count, 1000))
     raw = raw_scan(scene, data)
 
-    def back_up(name: str) -> str:
-        return str(json.loads(http(Request("POST", "/admin/backup", {"path": name})))["path"])
+    def back_up(name: str) -> bytes:
+        return http(Request("POST", "/admin/backup", {"path": name}))
 
     def export(folder: str) -> bytes:
         return cli("export", "--from", folder, data.prefix)
@@ -125,8 +124,9 @@ def backups(scene: Scene, count: int) -> Iterator[Row]:
     def name() -> str:
         return scene.text(8)
 
-    backup = back_up(name())
-    is_whole = lambda name, _: data.is_in(export(f"{os.path.dirname(backup)}/{name}"))
+    back_up("first")
+    backup = "backups/first"
+    is_whole = lambda name, _: data.is_in(export(f"backups/{name}"))
     yield Row(Work("backup", http, back_up, is_whole, name), raw)
     yield Row(Work("backup", cli, lambda name: cli("backup", name), is_whole, name), raw)
     yield Row(reading("export --from", cli, data, lambda: export(backup)), raw)

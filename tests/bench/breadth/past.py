@@ -3,6 +3,7 @@
 import json
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import datetime, timezone
 
 from bulk import raw_scan, reading
@@ -84,6 +85,17 @@ def reverts(scene: Scene, count: int) -> Iterator[Row]:
         "revert", cli, lambda it: cli("revert", it[0].prefix, "--to", rfc3339(it[2]), "-y")
     )
     yield Row(revert, plain)
+
+    def with_revisions() -> tuple[Data, dict[str, str]]:
+        then = scene.store(scene.data(10))
+        uuids = {it["key"]: it["uuid"] for it in scene.read(then.prefix)}
+        scene.store(scene.changed(then))
+        return then, uuids
+
+    restore = lambda it: [cli("history", key, "--restore", uuid) for key, uuid in it[1].items()]
+    put = lambda it: [cli("put", key, text) for key, text in it[0].values.items()]
+    restored = Work("restore ten", cli, restore, lambda it, _: scene.has(it[0]), with_revisions)
+    yield Row(restored, replace(restored, name="put ten", run=put))
 
 
 CASES = [Case("past", reads, (2000, 20_000)), Case("revert", reverts, (2000, 20_000))]

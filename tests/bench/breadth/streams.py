@@ -4,6 +4,7 @@ import re
 import subprocess
 from collections.abc import Iterator
 from itertools import islice
+from typing import Any
 
 from rig.nodes import expect
 
@@ -138,6 +139,22 @@ def changes(scene: Scene, count: int) -> Iterator[Row]:
 
         return Work("write and mirror", db, write, lambda it, _: copy(it) == it.values, before)
 
+    def in_watch(db: Library) -> Work:
+        def step(data: Data) -> Any:
+            return db("watch", data.prefix, key=data.prefix)
+
+        def before() -> Data:
+            data = scene.data(count)
+            while step(data) != ["ready", ""]:
+                pass
+            return data
+
+        def run(data: Data) -> dict[str, str]:
+            write(data)
+            return dict(step(data)[1:3] for _ in range(count))
+
+        return Work(name, db, run, lambda it, values: values == it.values, before)
+
     def write_and_scan(data: Data) -> bytes:
         write(data)
         return http(scan(data.prefix))
@@ -147,10 +164,11 @@ def changes(scene: Scene, count: int) -> Iterator[Row]:
     yield Row(Work(name, cli, with_kvs, lambda it, got: has_printed(it[0], got), followed), plain)
     for db in scene.libraries:
         yield Row(in_mirror(db), plain)
+        yield Row(in_watch(db), plain)
 
 
 CASES = [
     Case("watchers", fan_out, (200, 2000)),
     Case("mirrors", mirrors, (5000, 50_000)),
-    Case("changes", changes, (500, 5000)),
+    Case("changes", changes, (200, 2000)),
 ]
