@@ -21,6 +21,8 @@ pub const VALUE: &[u8] = &[b'v'; 100];
 pub const DOCUMENT_BYTES: usize = 1000;
 /// The number of writes after which a key's history is full, at the default depth.
 pub const VERSIONS: u64 = 9;
+/// The size of the transactions that fill a server.
+pub const TXN_KEYS: usize = 500;
 
 pub fn clients() -> u32 {
     number("KVS_BENCH_CLIENTS", 64)
@@ -137,7 +139,7 @@ pub async fn preload_with(
         format!(r#"{{"put":{{"key":"{key}","data_base64":"{value}"}}}}"#)
     });
     loop {
-        let batch: Vec<_> = puts.by_ref().take(500).collect();
+        let batch: Vec<_> = puts.by_ref().take(TXN_KEYS).collect();
         if batch.is_empty() {
             return;
         }

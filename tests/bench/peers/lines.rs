@@ -5,7 +5,7 @@ use bytes::Bytes;
 use h2::client::SendRequest;
 use tokio::net::TcpStream;
 
-use super::load::{Line, VALUE, document};
+use super::load::{Line, VALUE};
 use super::servers::{Protocol, Server};
 use super::{nats, valkey};
 
@@ -115,9 +115,9 @@ impl Speaker {
         }
     }
 
-    pub async fn put_documents_in_etcd(&mut self, keys: &[String]) {
+    pub async fn put_all_in_etcd(&mut self, keys: &[String], value: fn() -> Vec<u8>) {
         let Self::Etcd(send) = self else { unreachable!("the server speaks another protocol") };
-        let puts = keys.iter().flat_map(|key| field(2, &field(2, &etcd_put(key, &document()))));
+        let puts = keys.iter().flat_map(|key| field(2, &field(2, &etcd_put(key, &value()))));
         ask_etcd(send, "KV/Txn", &Vec::from_iter(puts)).await.expect("a response");
     }
 

@@ -13,7 +13,8 @@
 //! - `KVS_BENCH_DOCUMENTS` (500000): number of documents for `documents` and `fill`
 //! - `KVS_BENCH_REVERSE` (0): 1 reverses the order of the servers in the first round
 //! - `KVS_BENCH_ONLY` (all): any of `get,put,uncontended,contended,increment,lock,many,cluster`
-//!   and `strong,latency,ycsb,consul,fill,documents,footprint`
+//!   and `strong,bulk,latency,ycsb,consul,fill,documents,footprint`
+//! - `KVS_BENCH_LOCAL` (all): the workloads of `cluster`, any of `get,put,swap,list`
 //! - `KVS_BENCH_YCSB` (all): the kinds of keys for YCSB, any of `local,strong`
 //! - `KVS_BENCH_STORES` (all): for single nodes, any of `bare,valkey,nats,etcd,history`
 //! - `KVS_TEST_BIN` (this build): the kvs binary to measure
@@ -32,6 +33,7 @@
 
 #![allow(clippy::disallowed_methods, reason = "time is real here")]
 
+mod bulk;
 mod consul;
 mod delay;
 mod documents;
@@ -73,6 +75,8 @@ enum Work {
     KeyedPut,
     /// Like `Put`, with eight times as many clients.
     CrowdedPut,
+    /// Like `Put`, with four clients.
+    SparsePut,
     /// Lists this many keys with their values.
     List(u64),
     /// Like `List`, with JSON documents of 1 kB.
@@ -96,9 +100,10 @@ const WORKS: [(Work, &str); 6] = [
     (Work::Lock, "Lock handover"),
 ];
 
-const CLUSTER_WORKS: [(Work, &str); 6] = [
+const CLUSTER_WORKS: [(Work, &str); 7] = [
     (Work::Get, "get"),
     (Work::Put, "put"),
+    (Work::SparsePut, "put from four clients"),
     (Work::Swap, "swap"),
     (Work::List(20), "list of 20 keys"),
     (Work::List(1000), "list of 1000 keys"),
@@ -118,6 +123,9 @@ fn main() {
         }
         if wanted("cluster") || wanted("strong") || wanted("consul") {
             three_nodes(keys).await;
+        }
+        if wanted("bulk") {
+            bulk::run().await;
         }
         if wanted("latency") {
             strong::latency().await;
@@ -178,7 +186,7 @@ async fn three_nodes(keys: u64) {
         warm_up(&servers, keys).await;
     }
     if wanted("cluster") {
-        for (work, name) in CLUSTER_WORKS {
+        for (work, name) in CLUSTER_WORKS.into_iter().filter(|it| chosen("KVS_BENCH_LOCAL", it.1)) {
             compare(&format!("Local {name}"), &servers[..without_consul], work, keys).await;
         }
     }
@@ -343,7 +351,7 @@ async fn measure_from(
     let span = load::span(2.0).mul_f64(match work {
         // Long enough to include flushes and compactions.
         Work::Put => 1.5,
-        Work::KeyedPut | Work::CrowdedPut | Work::Hot => 1.0,
+        Work::KeyedPut | Work::CrowdedPut | Work::SparsePut | Work::Hot => 1.0,
         _ => 0.5,
     });
     let cpu = || [load::cpu(&server.processes), load::cpu(&[std::process::id()])];
@@ -385,7 +393,11 @@ struct Client {
 }
 
 async fn connect(server: &Server, work: Work, keys: u64) -> Vec<Client> {
-    let clients = load::clients() * if work == Work::CrowdedPut { 8 } else { 1 };
+    let clients = match work {
+        Work::CrowdedPut => 8 * load::clients(),
+        Work::SparsePut => 4,
+        _ => load::clients(),
+    };
     join_all((0..clients).map(|number| Client::open(server, number, work, keys))).await
 }
 
@@ -409,7 +421,7 @@ impl Caller for Client {
                 true
             }
             Work::Get => speaker.get(&any_key()).await,
-            Work::Put | Work::CrowdedPut => speaker.put(&any_key()).await,
+            Work::Put | Work::CrowdedPut | Work::SparsePut => speaker.put(&any_key()).await,
             Work::KeyedPut => speaker.put_once(&any_key()).await,
             Work::List(count) | Work::Documents(count) => {
                 speaker.list(&speaker.list_prefix(prefix, count), count).await

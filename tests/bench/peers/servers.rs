@@ -356,6 +356,7 @@ pub async fn etcd(count: usize, delay: Duration) -> Option<Server> {
             ("initial-cluster", members.clone()),
             // The default of 2 GB is too small for YCSB.
             ("quota-backend-bytes", (8_u64 << 30).to_string()),
+            ("max-txn-ops", load::TXN_KEYS.to_string()),
         ];
         let words: Vec<_> = words.into_iter().map(|(key, to)| format!("--{key}={to}")).collect();
         Some((spawn("etcd", &words, Vec::new())?, dir))

@@ -26,8 +26,6 @@ const STRONG_RECORDS_MAX: u64 = 100_000;
 const CLIENTS: [u32; 4] = [3, 12, 48, 192];
 /// YCSB's default.
 const ZIPFIAN_EXPONENT: f64 = 0.99;
-/// etcd's limit on the operations in a transaction.
-const ETCD_BATCH: usize = 128;
 
 #[derive(Clone, Copy)]
 struct Workload {
@@ -152,8 +150,8 @@ async fn fill(server: &Server, keys: &Keys) {
     let all: Vec<_> = (0..keys.cumulative.len()).map(|rank| keys.name(rank)).collect();
     if server.protocol == Protocol::Etcd {
         let mut speaker = Speaker::open(server, 0).await;
-        for batch in all.chunks(ETCD_BATCH) {
-            speaker.put_documents_in_etcd(batch).await;
+        for batch in all.chunks(load::TXN_KEYS) {
+            speaker.put_all_in_etcd(batch, load::document).await;
         }
     } else if keys.prefix.is_empty() {
         load::preload_with(&server.target(0), all.into_iter(), load::document).await;
