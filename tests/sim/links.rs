@@ -1,6 +1,7 @@
 //! What replication promises on the links between members, including slow and brief ones.
 
 pub mod backlogs;
+mod gathering;
 mod mesh;
 mod slow;
 mod timestamps;

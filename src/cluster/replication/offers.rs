@@ -137,6 +137,9 @@ async fn send_offer(
     headers.iter().map(|(_, it)| &it.dot).chain(&replaced).for_each(|dot| writes.insert(*dot));
     let records = &shared.metrics.push_records;
     records.get_or_create(&[("direction", "sent")]).inc_by(headers.len() as u64);
+    // The peer may get the values from another member, so only the headers measure the link.
+    let bytes = headers.iter().map(|(key, _)| wire::record_bytes(key.as_bytes().len(), 0)).sum();
+    let began = shared.clock.instant();
     let stream = &mut connection.link.open(StreamKind::Offer).await?;
     send(stream, &OfferMessage::Offer { now: shared.clock.now(), headers, replaced }).await?;
     let mut sent: Option<SentValues> = None;
@@ -153,6 +156,7 @@ async fn send_offer(
             OfferMessage::Answer(answer) => {
                 if answer == PushAnswer::Durable {
                     shared.store.sessions().note_seen(connection.peer().id, &writes);
+                    connection.pacer().offer_confirmed(bytes, shared.clock.instant() - began);
                 }
                 return Ok(answer);
             }

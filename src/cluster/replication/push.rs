@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::connection::PeerConnection;
 use super::lag::Lag;
@@ -29,10 +29,9 @@ use kvs_core::proto::wire::{self, Push, PushAnswer, Pushed};
 use kvs_store::feed::{Cause, FeedEntry, FeedReader, Missed};
 use kvs_store::{StorageError, Store};
 
-/// A frame with this many records is a sign of load. Unless it was large, the next one waits for
-/// [`GATHER_FOR`], because each frame costs the peer a sync and several wake-ups.
-const GATHER_RECORDS_MIN: usize = 8;
-const GATHER_FOR: Duration = Duration::from_millis(4);
+/// A frame with several writes is a sign of load. Unless it was large, the next one waits this long,
+/// because each frame costs the peer a sync and several wake-ups.
+const GATHER_FOR: Duration = Duration::from_millis(10);
 /// A transaction of up to this size is pushed in one frame, however slow the link.
 const UNIT_BYTES_MIN: usize = 16 << 10;
 /// Every write changes every node's summary to every peer. So the pause between summaries is this
@@ -68,6 +67,8 @@ struct Pusher<'a> {
     last_summary: StoreSummary,
     /// The earliest time for the next summary with a new fingerprint.
     paused_until: Instant,
+    /// Set while new writes wait for others to share their frame.
+    gathers_until: Option<Instant>,
 }
 
 impl<'a> Pusher<'a> {
@@ -86,6 +87,7 @@ impl<'a> Pusher<'a> {
             in_flight: VecDeque::new(),
             last_summary: shared.summary(),
             paused_until: shared.clock.instant(),
+            gathers_until: None,
         };
         connection.pacer().push_stream_opened();
         shared.statuses.change_lag(id, Lag::on_stream_closed);
@@ -101,8 +103,10 @@ impl<'a> Pusher<'a> {
         // `sync.push` is off.
         let poll_interval = PAUSE.min(settings.interval);
         let mut summary_at = clock.instant();
+        let mut flushes = self.shared.store.sessions().push_flushes();
         loop {
-            let has_room = settings.push && self.connection.pacer().may_push();
+            let is_gathering = self.gathers_until.is_some();
+            let may_push = settings.push && !is_gathering && self.connection.pacer().may_push();
             let first = tokio::select! {
                 biased;
                 frame = self.stream.receive() => {
@@ -123,8 +127,16 @@ impl<'a> Pusher<'a> {
                     summary_at = clock.instant() + clock.until_tick(poll_interval);
                     continue;
                 }
-                first = self.feed.next(), if has_room => first,
+                _ = timeout_at(self.gathers_until.unwrap_or(summary_at), flushes.changed()),
+                    if is_gathering =>
+                {
+                    self.gathers_until = None;
+                    continue;
+                }
+                first = self.feed.next(), if may_push => first,
             };
+            // This frame takes the writes of all earlier flushes, or is too large to gather after.
+            flushes.mark_unchanged();
             let allowance = self.connection.pacer().push_allowance();
             let records = self.collect_frame(first, allowance).await;
             // The summary waits for a moment, so that it covers a whole burst of commits.
@@ -182,17 +194,18 @@ impl<'a> Pusher<'a> {
             record.replaced.into_iter().for_each(|dot| writes.insert(dot));
         }
         let bytes = records.iter().map(Pushed::size).sum();
-        let gathers = records.len() >= GATHER_RECORDS_MIN && bytes < allowance.frame_bytes / 2;
         let sent_at = clock.instant();
+        // The records of a transaction share their uuid.
+        let uuid = |record: &Pushed| record.header.version.uuid;
+        let is_load = records.first().map(uuid) != records.last().map(uuid);
+        if is_load && bytes < allowance.frame_bytes / 2 {
+            self.gathers_until = Some(sent_at + GATHER_FOR);
+        }
         self.in_flight.push_back(InFlight { writes, bytes, sent_at });
         self.connection.pacer().push_sent(bytes);
         metrics.push_records.get_or_create(&[("direction", "sent")]).inc_by(records.len() as u64);
         self.shared.statuses.change_lag(self.id, |lag, _| lag.on_sent(sent_at.into_std()));
-        send(&mut self.stream, &Push::Records { now: clock.now(), records }).await?;
-        if gathers {
-            sleep(GATHER_FOR).await;
-        }
-        Ok(())
+        Ok(send(&mut self.stream, &Push::Records { now: clock.now(), records }).await?)
     }
 
     /// Collects up to one frame of client writes, starting at `first`.

@@ -39,6 +39,7 @@ impl Ops {
         let mut copies = self.count_copies(writes);
         if copies < min {
             let _place = self.reserve_wait(caller, 0)?;
+            self.store().sessions().flush_pushes();
             let enough = || Some(self.count_copies(writes)).filter(|copies| *copies >= min);
             let sessions = async {
                 match &self.node.site {

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 use crate::engine::{Engine, StorageError};
 use crate::format::meta;
@@ -36,6 +36,8 @@ pub(crate) struct SyncState {
     pub seen_by_peer: Mutex<BTreeMap<NodeId, CausalContext>>,
     /// See [`Store::next_progress`](crate::Store::next_progress).
     pub progress: Notify,
+    /// See `SyncSessions::flush_pushes`.
+    pub flushes: watch::Sender<()>,
     pub is_bootstrapped: AtomicBool,
     pub must_sync: AtomicBool,
     /// The limits of the sessions that are open.
@@ -48,6 +50,7 @@ impl SyncState {
         Ok(Self {
             seen_by_peer: Mutex::default(),
             progress: Notify::new(),
+            flushes: watch::Sender::default(),
             is_bootstrapped: has_served.into(),
             must_sync: meta::get::<()>(engine, meta::MUST_SYNC)?.is_some().into(),
             open: Mutex::default(),

@@ -399,6 +399,18 @@ impl Pacer {
         self.in_flight_bytes += bytes;
     }
 
+    /// Grows the window to what the link has carried in half of [`SLOW`], at the rate of an offer
+    /// whose headers had `bytes`. Otherwise transactions that are too long for the first window would
+    /// always be offered, at several times the cost of a push.
+    pub(super) fn offer_confirmed(&mut self, bytes: usize, took: Duration) {
+        let carried = bytes as u128 * (SLOW / 2).as_micros() / took.as_micros().max(1);
+        let carried = usize::try_from(carried).unwrap_or(usize::MAX);
+        // A short offer can pass in a burst that the link allows.
+        if bytes >= WINDOW_BYTES_MIN / 2 {
+            self.window_bytes = carried.clamp(self.window_bytes, WINDOW_BYTES_MAX);
+        }
+    }
+
     pub(super) fn push_acknowledged(&mut self, bytes: usize, took: Duration) {
         debug_assert!(bytes <= self.in_flight_bytes, "the frame was sent on this stream");
         // A trickle of small writes says nothing about how much the link can take.

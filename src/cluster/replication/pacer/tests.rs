@@ -161,3 +161,17 @@ fn the_window_grows_under_load_and_halves_when_a_push_is_late() {
     pacer.push_acknowledged(128 << 10, ms(3000));
     assert_eq!(fill_window(&mut pacer), 64);
 }
+
+#[test]
+fn only_a_long_and_quick_offer_opens_the_window() {
+    for (bytes, took, kibibytes) in [
+        (200, ms(1), 32),
+        (64 << 10, ms(2000), 32),
+        (64 << 10, ms(250), 128),
+        (64 << 10, ms(0), 1024),
+    ] {
+        let (mut pacer, _) = open(DIALER);
+        pacer.offer_confirmed(bytes, took);
+        assert_eq!(fill_window(&mut pacer), kibibytes);
+    }
+}

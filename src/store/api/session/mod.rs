@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::sync::futures::Notified;
+use tokio::sync::watch;
 
 use self::deferred::Deferred;
 use super::Store;
@@ -181,6 +182,16 @@ impl SyncSessions<'_> {
             known.unite(seen);
         }
         self.store.shared.sync.progress.notify_waiters();
+    }
+
+    /// Asks for the writes so far to be pushed at once, because somebody is waiting for their copies.
+    pub fn flush_pushes(self) {
+        self.store.shared.sync.flushes.send_replace(());
+    }
+
+    /// Changes with each call of [`Self::flush_pushes`].
+    pub fn push_flushes(self) -> watch::Receiver<()> {
+        self.store.shared.sync.flushes.subscribe()
     }
 
     /// Whether `peer` is known to have stored all these writes of this node, or their successors.
