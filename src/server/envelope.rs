@@ -102,6 +102,40 @@ pub fn of_line<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'
     envelope
 }
 
+/// Appends an item of a list: the envelope of [`of_line`] if it `is_line`, and else of [`of_entry`].
+pub(crate) fn write_item(
+    (key, entry): &(Key, Entry),
+    (form, is_line): (ContentForm, bool),
+    unsent: bool,
+    to: &mut Vec<u8>,
+) -> serde_json::Result<()> {
+    // serde_json only embeds what it has parsed, which would take a third of a list of documents.
+    let verbatim = match (&entry.header.content, &entry.body) {
+        (Content::Value { content_type, hash, .. }, Some(body))
+            if form == ContentForm::Readable
+                && content_type.is_json()
+                && !(is_line && (body.contains(&b'\n') || body.contains(&b'\r'))) =>
+        {
+            CHECKED.get(hash).map(|()| body.trim_ascii())
+        }
+        _ => None,
+    };
+    let mut envelope = match verbatim {
+        Some(_) => of_header(key, &entry.header),
+        None if is_line => of_line(key, entry, form),
+        None => of_entry(key, entry, form),
+    };
+    envelope.unsent = unsent;
+    serde_json::to_writer(&mut *to, &envelope)?;
+    if let Some(json) = verbatim {
+        to.pop();
+        to.extend_from_slice(br#","data":"#);
+        to.extend_from_slice(json);
+        to.push(b'}');
+    }
+    Ok(())
+}
+
 /// Like [`of_entry`], but marks an unavailable value as `omitted`.
 pub(crate) fn of_read<'a>(key: &Key, entry: &'a Entry, form: ContentForm) -> Envelope<'a> {
     let mut envelope = of_entry(key, entry, form);
@@ -315,6 +349,26 @@ mod tests {
         for _ in 0..2 {
             assert!(text(&entry("application/json", br#"{"a":1,"a":2}"#)).contains(r#""text":"#));
             assert!(text(&entry("application/json", br#"{"a":1,"b":2}"#)).contains(r#""data":"#));
+        }
+    }
+
+    #[test]
+    fn an_item_equals_its_envelope_however_often_it_is_listed() {
+        let bodies = [&b" [7,\r\n 8] "[..], b"\t\"7\"", br#"{"b":1,"b":2}"#, b"\x0c7", b"{", b""];
+        let forms = [ContentForm::Readable, ContentForm::Exact, ContentForm::Hidden];
+        for (body, form) in bodies.into_iter().flat_map(|body| forms.map(|form| (body, form))) {
+            for (kind, is_line) in [("a/b+json", false), ("a/b+json", true), ("a/b", false)] {
+                let item = (Key::parse("k").unwrap(), entry(kind, body));
+                let envelope = if is_line { of_line } else { of_entry };
+                for _ in 0..2 {
+                    let mut text = Vec::new();
+                    write_item(&item, (form, is_line), false, &mut text).unwrap();
+                    assert_eq!(
+                        text,
+                        serde_json::to_vec(&envelope(&item.0, &item.1, form)).unwrap()
+                    );
+                }
+            }
         }
     }
 

@@ -59,11 +59,12 @@ fn check(text: &str) -> Result<(), KeyError> {
     if text.contains('\0') {
         return Err(KeyError::Nul);
     }
-    for segment in text.split('/') {
+    // Splitting the text would start a search for each of its short segments.
+    for segment in text.as_bytes().split(|byte| *byte == b'/') {
         match segment {
-            "" => return Err(KeyError::EmptySegment),
-            "." => return Err(KeyError::DotSegment(".")),
-            ".." => return Err(KeyError::DotSegment("..")),
+            b"" => return Err(KeyError::EmptySegment),
+            b"." => return Err(KeyError::DotSegment(".")),
+            b".." => return Err(KeyError::DotSegment("..")),
             _ => {}
         }
     }

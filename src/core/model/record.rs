@@ -78,9 +78,10 @@ impl ContentType {
 
     /// Whether it is `application/json` or a `+json` type (RFC 6839), with any parameters.
     pub fn is_json(&self) -> bool {
-        let essence = self.0.split(';').next().unwrap_or_default().trim();
-        let suffix = essence.rsplit_once('+').map_or("", |(_, suffix)| suffix);
-        essence.eq_ignore_ascii_case("application/json") || suffix.eq_ignore_ascii_case("json")
+        let essence = self.0.as_bytes().split(|byte| *byte == b';').next().unwrap_or_default();
+        let essence = essence.trim_ascii();
+        essence.eq_ignore_ascii_case(b"application/json")
+            || essence.last_chunk::<5>().is_some_and(|end| end.eq_ignore_ascii_case(b"+json"))
     }
 
     /// `text/plain; charset=utf-8`.

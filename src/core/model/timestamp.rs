@@ -6,6 +6,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use jiff::fmt::temporal::DateTimePrinter;
 use serde::{Deserialize, Serialize};
 
 use super::Invalid;
@@ -81,9 +82,10 @@ impl Timestamp {
 
     /// Formats as RFC 3339 in UTC with six decimals, as used in the API's `at` and `*_at` fields.
     pub fn rfc3339(self) -> String {
+        static PRINTER: DateTimePrinter = DateTimePrinter::new().precision(Some(6));
         let micros = i64::try_from(self.0).unwrap_or(i64::MAX);
         jiff::Timestamp::from_microsecond(micros)
-            .map_or_else(|_| self.0.to_string(), |t| format!("{t:.6}"))
+            .map_or_else(|_| self.0.to_string(), |time| PRINTER.timestamp_to_string(&time))
     }
 
     /// Parses RFC 3339 with any offset, truncating to microseconds. Returns `None` if the input is

@@ -231,7 +231,7 @@ fn read_cursor(shared: &Shared, writer: &str) -> Result<Cursor, StorageError> {
     let (start, now) = (cursors_of(writer), shared.now());
     let mut cursor = Cursor::default();
     shared.scan_with_values(start.as_bytes(), Some(&end_of(&start)), |key, raw, values| {
-        let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw))?;
+        let stored = Stored::decode_scanned(key, raw)?;
         if stored.is_live(now) {
             let value = shared.scanned_value(&checked_key(key)?, &stored, values)?;
             cursor.merge(&wire::decode(&value).unwrap_or_default());

@@ -121,7 +121,7 @@ fn verify_entry(
 ) -> Option<Stored> {
     let advice = |for_record| if family == Family::History { history::ADVICE } else { for_record };
     let parsed_key = check.decoded(family, key, checked_key(key), advice(REPAIR))?;
-    let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw));
+    let stored = Stored::decode_scanned(key, raw);
     let stored = check.decoded(family, key, stored, advice(REPAIR))?;
     let content = &stored.header.content;
     match &stored.body {

@@ -219,6 +219,15 @@ impl Stored {
         Ok(stored)
     }
 
+    /// Like [`Self::decode_for`], for the bytes of a scan. Copies only the value.
+    pub(crate) fn decode_scanned(key: &[u8], bytes: &[u8]) -> Result<Self, StorageError> {
+        let (mut stored, used) = decode_metadata(key, bytes)?;
+        if let Body::Inline(value) = &mut stored.body {
+            *value = Bytes::copy_from_slice(bytes.split_at(used).1);
+        }
+        Ok(stored)
+    }
+
     pub(crate) fn inline(&self) -> Option<&[u8]> {
         match &self.body {
             Body::Inline(value) => Some(value),

@@ -74,7 +74,7 @@ pub(crate) fn scan_readable(
         let mut last = from.clone();
         let mut read = |key: &[u8], raw: &[u8]| {
             key.clone_into(&mut last);
-            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw));
+            let stored = Stored::decode_scanned(key, raw);
             let (Ok(key), Ok(stored)) = (checked_key(key), stored) else {
                 damage.ranges.insert(key_range(key));
                 return Ok(());

@@ -190,7 +190,7 @@ impl Shared {
             } else if Key::names_internal(key) {
                 return Ok(ScanStep::Next);
             }
-            let mut stored = Stored::decode_for(key, &Bytes::copy_from_slice(bytes))?;
+            let mut stored = Stored::decode_scanned(key, bytes)?;
             bytes_read += (key.len() + bytes.len()) as u64;
             if values.is_some() && matches!(stored.body, Body::Apart(_)) {
                 bytes_read += stored.header.content.size();

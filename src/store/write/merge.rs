@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::batch::WriteBatch;
 use crate::batch::reports::is_same_write;
+use crate::batch::{CACHED_MAX, WriteBatch};
 use crate::engine::StorageError;
 use crate::format::records::has_value;
 use crate::format::{Cause, NewValue, Stored};
@@ -29,8 +29,6 @@ use kvs_core::proto::wire::{HeaderOnly, record_bytes};
 /// Lost values are copied into reports. Once they have made a batch this much larger, a merge leaves
 /// its remaining keys to the next one.
 const REPORTING_BYTES_MAX: usize = 8 << 20;
-/// Larger batches from a session would only push more useful records out of the cache.
-const CACHED_MAX: usize = 256;
 
 /// How the records arrived.
 pub(crate) enum MergeSource {

@@ -23,7 +23,7 @@ use crate::http::extract::{
 use crate::http::respond::{self, JSON, NDJSON};
 use crate::ops::{Answered, Error, Listing, Lists, Ops, Reserved, Scan, ScanStream};
 use kvs_client::api::past::{DiffItem, DiffPage};
-use kvs_client::api::{self, Child, Children, EndLine, Erased};
+use kvs_client::api::{Child, Children, EndLine, Erased};
 use kvs_core::model::{Condition, Key, Timestamp};
 use kvs_store::{ChildEntry, ChildPlace, Page};
 
@@ -151,15 +151,22 @@ async fn page_response(
     let unsent: Vec<_> =
         page.value.items.iter().map(|(_, it)| ops.is_unsent(it.header.dot)).collect();
     let text = page.render(move |page, to| {
-        let mut items: Vec<_> =
-            page.items.iter().map(|(key, entry)| envelope::of_entry(key, entry, form)).collect();
-        items.iter_mut().zip(unsent).for_each(|(item, unsent)| item.unsent = unsent);
-        let body = api::ScanPage {
-            prefix: prefix.as_str().to_owned(),
-            items,
-            next: page.next.clone().map(|key| encode_scan_cursor(key, at)),
-        };
-        respond::write_json(&body, to)
+        // This is a `ScanPage`, written one item at a time.
+        to.extend_from_slice(br#"{"prefix":"#);
+        respond::write_json(&prefix.as_str(), to)?;
+        to.extend_from_slice(br#","items":["#);
+        for (item, unsent) in page.items.iter().zip(unsent) {
+            envelope::write_item(item, (form, false), unsent, to).map_err(Error::internal)?;
+            to.push(b',');
+        }
+        to.pop_if(|last| *last == b',');
+        to.push(b']');
+        if let Some(next) = &page.next {
+            to.extend_from_slice(br#","next":"#);
+            respond::write_json(&encode_scan_cursor(next.clone(), at), to)?;
+        }
+        to.push(b'}');
+        Ok(())
     });
     Ok(respond::ok(JSON, text.await?))
 }
@@ -212,8 +219,8 @@ impl Lines {
             self.items += batch.value.items.len() as u64;
             let form = self.form;
             let text = batch.render(move |batch, to| {
-                for (key, entry) in &batch.items {
-                    respond::write_json(&envelope::of_line(key, entry, form), to)?;
+                for item in &batch.items {
+                    envelope::write_item(item, (form, true), false, to).map_err(Error::internal)?;
                     to.push(b'\n');
                 }
                 Ok(())

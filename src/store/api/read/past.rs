@@ -3,8 +3,6 @@
 //! A key's past is the line of `parent`s that has led to its current record. So it leaves out the
 //! writes that have lost, and is the same on every node that can tell it.
 
-use bytes::Bytes;
-
 use super::scan::page_start;
 use crate::api::Store;
 use crate::engine::{ScanStep, StorageError};
@@ -237,7 +235,7 @@ impl Reader<'_> {
         let scope = self.shared.sites.scope();
         let mut page = Page { items: Vec::new(), next: None };
         self.shared.scan_with_values(&from, prefix.end().as_deref(), |key, raw, _| {
-            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw))?;
+            let stored = Stored::decode_scanned(key, raw)?;
             if Key::names_internal(key) || !wanted(&stored) {
                 return Ok(ScanStep::Next);
             }

@@ -8,7 +8,7 @@ use uuid::Uuid;
 use crate::api::Store;
 use crate::engine::{ScanStep, StorageError, ValueLookup};
 use crate::format::merkle::leaf_sums;
-use crate::format::{KeyBounds, RangeSums, Stored};
+use crate::format::{Body, KeyBounds, RangeSums, Stored};
 use crate::shared::Caching;
 use crate::state::tree;
 use crate::types::{Entry, Page, Scope, StorageFault, WriteError};
@@ -249,8 +249,15 @@ impl Store {
                 page.next = page.items.last().map(|(key, _)| Key::clone(key));
                 return Ok(ScanStep::Stop);
             }
-            let body = content_bytes_max.map(|_| self.shared.scanned_value(&key, &stored, values));
-            page.items.push((key, Entry { header: stored.header, body: body.transpose()? }));
+            let entry = match (&stored.body, content_bytes_max) {
+                // Sharing the value instead would allocate.
+                (Body::Inline(_), Some(_)) => stored.into_entry(),
+                (_, wanted) => {
+                    let body = wanted.map(|_| self.shared.scanned_value(&key, &stored, values));
+                    Entry { header: stored.header, body: body.transpose()? }
+                }
+            };
+            page.items.push((key, entry));
             Ok(ScanStep::Next)
         };
         // However much an export reads, only its first page gets into the cache.

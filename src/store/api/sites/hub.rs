@@ -164,7 +164,7 @@ impl HubSide<'_> {
                 reached = Some(Bytes::copy_from_slice(key));
                 return Ok(false);
             }
-            let stored = Stored::decode_for(key, &Bytes::copy_from_slice(raw))?;
+            let stored = Stored::decode_scanned(key, raw)?;
             let holding = theirs.remove(key);
             let key = checked_key(key)?;
             if holding.is_none_or(|it| *it != HeldRecord::of(key.clone(), &stored.header)) {
