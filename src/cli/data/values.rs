@@ -1,6 +1,7 @@
 //! The basic key commands: `get`, `put`, `del`, `patch` and `touch`.
 
 use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io;
 
@@ -121,10 +122,13 @@ impl KeyFailures {
         Self { has_several_keys: keys.len() > 1, status: 0 }
     }
 
-    /// Continues past a missing key, a write that lacks its copies, and a key whose past is unknown.
+    /// Continues past an error that only concerns one key, as a batch does.
     fn check(&mut self, result: Result, out: &mut Output<'_>) -> Result {
         let Err(error) = result else { return Ok(()) };
-        let is_minor = matches!(error.code(), "key_not_found" | "too_few_copies" | "past_unknown");
+        let is_minor = matches!(
+            error.code(),
+            "key_not_found" | "forbidden" | "too_few_copies" | "past_unknown"
+        );
         if !(self.has_several_keys && is_minor) {
             return Err(error);
         }
@@ -229,7 +233,9 @@ pub(crate) async fn del(client: &Client, args: &Del, out: &mut Output<'_>) -> Re
     }
     let mut failures = KeyFailures::of(&args.keys);
     for keys in batches(&args.keys, args.wait.wait.is_none()) {
+        // A batch may write a key only once.
         if keys.len() > 1
+            && BTreeSet::from_iter(keys).len() == keys.len()
             && let (Some(results), copied) = client.delete_batch(keys, args.retry.uuid).await?
         {
             // The verdicts come first, because a closed pipe counts as success.

@@ -33,9 +33,6 @@ use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::merkle::Delta;
 use records::RecordSlot;
 
-/// A larger unit, or batch of a session, would only push more useful records out of the cache.
-pub(crate) const CACHED_MAX: usize = 256;
-
 /// A sequence of jobs that commit atomically. Each job sees the changes of earlier ones.
 ///
 /// A job reads and decides first, which can fail, and writes afterwards. Methods that write return

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{CACHED_MAX, Pending, WriteBatch};
+use super::{Pending, WriteBatch};
 use crate::engine::{Family, StorageError};
 use crate::format::lost::is_member_report;
 use crate::format::stored::value_name;
@@ -122,8 +122,7 @@ impl WriteBatch<'_> {
     /// Says that the changes in the feed from the index `start` on lack no part of a transaction, so
     /// that they may be pushed to a node whatever it has.
     pub(crate) fn end_unit(&mut self, start: usize) {
-        let Pending { feed, units, skips_cache, .. } = &mut self.pending;
-        *skips_cache |= feed.len() - start > CACHED_MAX;
+        let Pending { feed, units, .. } = &mut self.pending;
         if feed.iter().skip(start).any(|entry| entry.is_write() && entry.header.is_in_txn()) {
             units.push(start..feed.len());
         }

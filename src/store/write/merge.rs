@@ -15,8 +15,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::batch::WriteBatch;
 use crate::batch::reports::is_same_write;
-use crate::batch::{CACHED_MAX, WriteBatch};
 use crate::engine::StorageError;
 use crate::format::records::has_value;
 use crate::format::{Cause, NewValue, Stored};
@@ -29,6 +29,8 @@ use kvs_core::proto::wire::{HeaderOnly, record_bytes};
 /// Lost values are copied into reports. Once they have made a batch this much larger, a merge leaves
 /// its remaining keys to the next one.
 const REPORTING_BYTES_MAX: usize = 8 << 20;
+/// Larger units, or batches from a session, would only push more useful records out of the cache.
+const CACHED_MAX: usize = 256;
 
 /// How the records arrived.
 pub(crate) enum MergeSource {
@@ -156,7 +158,7 @@ pub(crate) fn merge(
     if is_session && !batch.may_share() {
         return Err(StorageError::Unconfirmed.into());
     }
-    batch.pending.skips_cache |= records.len() > CACHED_MAX && is_session;
+    batch.pending.skips_cache |= records.len() > CACHED_MAX && (is_session || txns == Txns::Store);
     let is_low = batch.shared.require_space().is_err();
     let sizes =
         records.iter().map(|(key, it)| record_bytes(key.as_bytes().len(), it.body.len() as u64));

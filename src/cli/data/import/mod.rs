@@ -75,7 +75,8 @@ must end with the marker that `kvs export` writes, {"end":true,"items":COUNT}, w
 none were cut off. Strong keys are never deleted, and neither is a key written after the preview.
 
 Skipped entries are listed on standard error. The import stops at the first error and keeps the
-records stored so far. To resume, run it again with the --from value in the error message."#;
+records stored so far, which may include up to 1,000 later ones. To resume, run it again with the
+--from value in the error message."#;
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = AFTER_HELP)]
