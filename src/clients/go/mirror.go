@@ -15,7 +15,7 @@ type Mirror struct {
 	isReset bool                 // whether they replace all values
 
 	mutex  sync.RWMutex
-	values map[string]envelope
+	values map[string]*envelope
 	err    error
 }
 
@@ -29,7 +29,7 @@ func (c *Client) Mirror(ctx context.Context, prefix string, onChange func(*Mirro
 	begun := make(chan error, 1)
 	var once sync.Once
 	m.stream = &stream{client: c, prefix: prefix, isMirror: true}
-	m.stream.onEvent = func(name string, data envelope) {
+	m.stream.onEvent = func(name string, data *envelope) {
 		if name != "ready" {
 			m.gather(name, data)
 			return
@@ -95,12 +95,12 @@ func (m *Mirror) IsConnected(ctx context.Context) (bool, error) {
 	return m.stream.client.nodes.isConnected(ctx, int(m.stream.node.Load()), 1)
 }
 
-func (m *Mirror) gather(name string, data envelope) {
+func (m *Mirror) gather(name string, data *envelope) {
 	switch name {
 	case "reset":
 		m.changes, m.isReset = map[string]*envelope{}, true
 	case "put":
-		m.changes[data.Key] = &data
+		m.changes[data.Key] = data
 	case "delete", "expire":
 		m.changes[data.Key] = nil
 	}
@@ -112,11 +112,11 @@ func (m *Mirror) publish() bool {
 	defer m.mutex.Unlock()
 	hasChanged := m.isReset || len(m.changes) > 0
 	if m.isReset {
-		m.values = map[string]envelope{}
+		m.values = make(map[string]*envelope, len(m.changes))
 	}
 	for key, found := range m.changes {
 		if found != nil {
-			m.values[key] = *found
+			m.values[key] = found
 		} else {
 			delete(m.values, key)
 		}

@@ -228,9 +228,13 @@ func readAll(from io.Reader, limit int64) ([]byte, error) {
 	return all, err
 }
 
+type serverEvent struct {
+	name, id string
+	data     []byte
+}
+
 // readEvent reads one Server-Sent Event, and fails if it is cut off.
-func readEvent(lines *bufio.Reader) (map[string]string, error) {
-	event := map[string]string{}
+func readEvent(lines *bufio.Reader) (event serverEvent, _ error) {
 	var line []byte
 	for size := 0; size <= responseBytesMax; {
 		piece, err := lines.ReadSlice('\n')
@@ -240,10 +244,18 @@ func readEvent(lines *bufio.Reader) (map[string]string, error) {
 		if err != nil || len(line) == 1 {
 			return event, err
 		}
-		name, value, _ := strings.Cut(string(line[:len(line)-1]), ": ")
-		event[name], line = value, line[:0]
+		name, value, _ := bytes.Cut(line[:len(line)-1], []byte(": "))
+		line = line[:0]
+		switch string(name) {
+		case "event":
+			event.name = string(value)
+		case "id":
+			event.id = string(value)
+		case "data":
+			event.data, line = value, nil // the next line must not overwrite it
+		}
 	}
-	return nil, fmt.Errorf("an event is larger than %d bytes", responseBytesMax)
+	return event, fmt.Errorf("an event is larger than %d bytes", responseBytesMax)
 }
 
 func quote(key string) string { return strings.ReplaceAll(url.PathEscape(key), "%2F", "/") }

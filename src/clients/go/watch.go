@@ -63,7 +63,7 @@ func (c *Client) watch(ctx context.Context, prefix string, withValues bool) (*Wa
 	s := &stream{client: c, prefix: prefix, isMirror: withValues}
 	isNew, isReady := withValues, false
 	var pending []Change
-	s.onEvent = func(name string, data envelope) {
+	s.onEvent = func(name string, data *envelope) {
 		if !s.hasStarted {
 			s.hasStarted = true
 			begun <- nil
@@ -112,7 +112,7 @@ type stream struct {
 	client   *Client
 	prefix   string
 	isMirror bool
-	onEvent  func(name string, data envelope) // the name is "" unless it is a Change's type
+	onEvent  func(name string, data *envelope) // the name is "" unless it is a Change's type
 
 	node       atomic.Int64
 	position   string      // the id of the last event
@@ -165,31 +165,32 @@ func (s *stream) connect(ctx context.Context, node int) (int, *Error) {
 		path:    fmt.Sprintf("/watch/%s?mirror=%t", quote(s.prefix), s.isMirror),
 		headers: map[string]string{"Last-Event-ID": s.position},
 		timeout: longer(n.timeout, silenceMax),
-	}, func(_ http.Header, body io.Reader) error { return s.read(ctx, bufio.NewReader(body)) })
+	}, func(_ http.Header, body io.Reader) error { return s.read(ctx, body) })
 	disconnect()
 	return <-found, failed
 }
 
-func (s *stream) read(ctx context.Context, lines *bufio.Reader) error {
+func (s *stream) read(ctx context.Context, body io.Reader) error {
+	lines := bufio.NewReaderSize(body, 64<<10)
 	for ctx.Err() == nil {
 		event, err := readEvent(lines)
 		if err != nil {
 			return err
 		}
-		if !s.isMirror || event["event"] == "ready" {
+		if !s.isMirror || event.name == "ready" {
 			s.isLive.Store(true)
 		}
-		switch name := event["event"]; name {
+		switch event.name {
 		case "put", "delete", "expire", "reset", "ready":
 			var data envelope
-			if err := json.Unmarshal([]byte(event["data"]), &data); err != nil {
+			if err := json.Unmarshal(event.data, &data); err != nil {
 				return err
 			}
-			s.onEvent(name, data)
+			s.onEvent(event.name, &data)
 		default:
-			s.onEvent("", envelope{})
+			s.onEvent("", nil)
 		}
-		s.position = or(event["id"], s.position)
+		s.position = or(event.id, s.position)
 	}
 	return ctx.Err()
 }
