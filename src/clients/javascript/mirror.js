@@ -78,13 +78,12 @@ export class Mirror {
         if (change.type === 'reset') {
           values = new Map();
           changes.clear();
+        } else if (change.type !== 'ready' && values !== this.#values) {
+          apply(change, values); // no reader sees these values yet
         } else if (change.type !== 'ready') {
           changes.set(change.key, change);
         } else if (changes.size > 0 || values !== this.#values) {
-          for (const { type, key, value } of changes.values()) {
-            if (type === 'put') values.set(key, value);
-            else values.delete(key);
-          }
+          for (const gathered of changes.values()) apply(gathered, values);
           changes.clear();
           this.#values = values;
           this.#stream.hasStarted = true;
@@ -93,4 +92,13 @@ export class Mirror {
       }
     }
   }
+}
+
+/**
+ * @param {import('./index.js').Change} change
+ * @param {Map<string, any>} values
+ */
+function apply(change, values) {
+  if (change.type === 'put') values.set(change.key, change.value);
+  else values.delete(change.key);
 }

@@ -4,7 +4,8 @@ import { inspect, types } from 'node:util';
 
 const DEPTH_MAX = 128; // a node would return deeper JSON as text
 // V8 finds this 15 times faster than the same pattern with `\d{15}`, which is slower than parsing.
-const LONG_INTEGER = new RegExp(`(?:9|\\d\\d)${'\\d'.repeat(15)}`);
+// Digits before a letter or a quote are no integer, and are common in hashes.
+const LONG_INTEGER = new RegExp(`(?:9|\\d\\d)${'\\d'.repeat(15)}(?![\\w"])`);
 
 /** @typedef {{ data: string | Uint8Array, type: string }} Body */
 /** @typedef {Record<string, any>} Fields */
