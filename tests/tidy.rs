@@ -284,7 +284,7 @@ fn no_module_of_any_crate_is_in_a_cycle() {
 
 /// Checks the names in the quoted lines that follow the rules. A switch belongs to the model that
 /// the page has linked to last.
-fn stale_names(page: &str) -> Vec<String> {
+fn stale_names(path: &str, page: &str) -> Vec<String> {
     let bugs = read("tests/mutants/bugs.toml");
     let mut model = String::new();
     let mut findings = Vec::new();
@@ -303,7 +303,7 @@ fn stale_names(page: &str) -> Vec<String> {
                 bugs.contains(&format!("\n[{name}]\n"))
             };
             if !exists {
-                findings.push(format!("src/DESIGN.md:{number}: `{name}` has moved or is gone"));
+                findings.push(format!("{path}:{number}: `{name}` has moved or is gone"));
             }
         }
     }
@@ -313,16 +313,24 @@ fn stale_names(page: &str) -> Vec<String> {
 /// Returns the code in the file that the first link in `text` points to.
 fn linked_code(text: &str) -> String {
     let path = text.split(['(', ')']).nth(1).unwrap_or_default();
-    code(&format!("src/{path}"))
+    code(&format!("src/design/{path}"))
+}
+
+/// Returns the path and the text of each page that has rules.
+fn design() -> [(String, String); 5] {
+    ["replication", "storage", "sites", "quorum", "deployment"]
+        .map(|name| format!("src/design/{name}.md"))
+        .map(|path| (path.clone(), read(&path)))
 }
 
 #[test]
 fn the_design_names_only_what_exists() {
-    let stale = "> Code: [`main`](core/lib.rs). Bug: `no-such-bug`. Model: `Rule::Missing`.";
-    assert_eq!(stale_names(stale).len(), 3, "the rule overlooks a name");
-    let page = read("src/DESIGN.md");
-    assert!(page.contains("\n> Code: "), "the page no longer has the form that this test reads");
-    report(stale_names(&page));
+    let stale = "> Code: [`main`](../core/lib.rs). Bug: `no-such-bug`. Model: `Rule::Missing`.";
+    assert_eq!(stale_names("", stale).len(), 3, "the rule overlooks a name");
+    for (path, page) in design() {
+        assert!(page.contains("\n> Code: "), "{path} no longer has the form that this test reads");
+        report(stale_names(&path, &page));
+    }
 }
 
 #[test]
@@ -332,7 +340,9 @@ fn every_rule_of_the_design_names_a_bug_or_a_test() {
         paragraph.starts_with("**") && !labels.iter().any(|label| paragraph.contains(label))
     };
     assert!(is_untested(&"**A rule.**\n> Model: `Rule::Once`."));
-    report(read("src/DESIGN.md").split("\n\n").filter(is_untested).map(str::to_owned).collect());
+    for (_, page) in design() {
+        report(page.split("\n\n").filter(is_untested).map(str::to_owned).collect());
+    }
 }
 
 /// Finds forbidden lines in a tracked file. The patterns are concatenated so that this file does
