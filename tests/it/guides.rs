@@ -12,13 +12,15 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The pages whose commands run here. When you add one, list it here and add a test below.
-const READMES: [&str; 15] = [
+const READMES: [&str; 17] = [
     "README.md",
     "deploy/README.md",
     "deploy/docs/TUTORIAL.md",
     "deploy/docs/SITES.md",
     "deploy/docs/OPERATE.md",
-    "deploy/docs/RUNBOOKS.md",
+    "deploy/docs/RUNBOOKS-DATA.md",
+    "deploy/docs/RUNBOOKS-SECURITY.md",
+    "deploy/docs/RUNBOOKS-VOTERS.md",
     "deploy/docs/USE.md",
     "deploy/docs/SWAP.md",
     "deploy/docs/FLEET.md",
@@ -39,7 +41,8 @@ const NO_COMMANDS: [&str; 10] =
 
 /// Below the ephemeral port range.
 const FIRST_PORT: u16 = 20_000;
-const GROUPS: u16 = 62;
+/// With up to 17 READMES, these groups end below port 27000.
+const GROUPS: u16 = 51;
 /// Each README needs 4 TCP ports and, 1,000 higher, 8 UDP ports.
 const TCP_PORTS: u16 = 4;
 const UDP_PORTS: u16 = 8;
@@ -111,8 +114,33 @@ fn the_commands_for_operating_work() {
 
 #[test]
 #[ignore = "slow"]
-fn the_commands_in_the_runbooks_work() {
-    run("deploy/docs/RUNBOOKS.md");
+fn the_commands_in_the_runbooks_for_data_work() {
+    run("deploy/docs/RUNBOOKS-DATA.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_in_the_runbooks_for_security_work() {
+    run("deploy/docs/RUNBOOKS-SECURITY.md");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_commands_in_the_runbooks_for_voters_work() {
+    run("deploy/docs/RUNBOOKS-VOTERS.md");
+}
+
+/// The product's messages name a runbook by its title, and send the reader to the index.
+#[test]
+fn the_index_of_runbooks_lists_every_runbook_by_its_title() {
+    let index = fs::read_to_string("deploy/docs/RUNBOOKS.md").unwrap();
+    for page in ["RUNBOOKS-DATA.md", "RUNBOOKS-SECURITY.md", "RUNBOOKS-VOTERS.md"] {
+        let prose = text(&format!("deploy/docs/{page}")).prose;
+        for title in prose.iter().filter_map(|line| line.strip_prefix("## ")) {
+            let link = format!("[{title}]({page}#{})", anchor(title));
+            assert!(index.contains(&link), "{link}");
+        }
+    }
 }
 
 #[test]

@@ -160,7 +160,7 @@ sed 's/^keys .*/keys older-keys/' cluster.conf >older.conf
 in_vain 'older-keys/ is older' cluster --inventory older.conf up
 did "rotated all keys while a site was away"
 
-sed -n '/^## A restore drill/,/^```sh/ { /^\(keys\|program\|node\) /p }' deploy/docs/RUNBOOKS.md >drill.conf
+sed -n '/^## A restore drill/,/^```sh/ { /^\(keys\|program\|node\) /p }' deploy/docs/RUNBOOKS-DATA.md >drill.conf
 echo 'login ops' >>drill.conf
 sed 's/drill-keys/keys/' drill.conf >careless.conf
 in_vain 'For a drill' cluster --inventory careless.conf restore "$(printf '%s\n' backups/*Z | tail -n 1)"

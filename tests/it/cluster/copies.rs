@@ -186,7 +186,7 @@ async fn gets_and_list(node: &Node) -> (Values, Values) {
 
 /// Runs the commands of the runbook, with `home` as the home directory and the working directory.
 async fn follow_runbook(cluster: &mut Cluster, home: &Path) {
-    let runbooks = include_str!("../../../deploy/docs/RUNBOOKS.md");
+    let runbooks = include_str!("../../../deploy/docs/RUNBOOKS-VOTERS.md");
     let runbook = runbooks.split("\n## ").find(|it| it.starts_with("A voter was copied"));
     // The first block only makes a copy to practise with.
     let blocks = runbook.expect("the runbook").split("```").skip(1).step_by(2).skip(1);

@@ -653,7 +653,7 @@ def test_the_runbook_replaces_lost_keys_although_a_login_script_prints(world):
     shutil.copy(HERE / "bin/sudo", hosts[0].home / "usr-bin")
     (world.work / "deploy").symlink_to(DEPLOY)
     (world.home / "path/kvs").symlink_to(world.program)
-    page = (DEPLOY / "docs/RUNBOOKS.md").read_text()
+    page = (DEPLOY / "docs/RUNBOOKS-SECURITY.md").read_text()
     runbook = page.split("## The keys are lost")[1].split("\n## ")[0]
     for commands in re.findall(r"```sh hosts\n(.*?)```", runbook, re.DOTALL):
         world.run("bash", "-ec", commands).succeeded()
