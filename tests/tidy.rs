@@ -386,7 +386,7 @@ fn the_page_for_operators_describes_every_metric() {
     let names = rows.filter_map(|line| Some(format!("kvs_{}", line.trim().split_once(": ")?.0)));
     let names: Vec<_> = names.collect();
     assert!(names.len() > 5 && names.iter().any(|it| it == "kvs_http_requests"), "{names:?}");
-    let page = read("deploy/docs/NODE.md");
+    let page = read("deploy/docs/MONITORING.md");
     let is_described = |name: &String| {
         ["", "_total"].iter().any(|suffix| has_word(&page, &format!("{name}{suffix}")))
     };

@@ -116,7 +116,7 @@ impl Schema {
         let lost: Vec<_> = recorded.lines().filter(|line| !self.keeps(line)).collect();
         assert!(
             lost.is_empty(),
-            "a released format has changed; see \"Upgrades\" in src/DESIGN.md. It was: {lost:#?}"
+            "a released format has changed; see \"Upgrades\" in src/design/deployment.md. It was: {lost:#?}"
         );
     }
 

@@ -90,7 +90,7 @@ fn draw_plan(seed: u64, rng: &mut StdRng, is_timely: bool) -> (Plan, usize) {
 }
 
 /// Whether a tombstone of another generation has replaced a register's `value` on some node, which
-/// has then dropped the tombstone. This is the first of a recovery's known gaps in `DESIGN.md`.
+/// has then dropped the tombstone. This is the first of a recovery's known gaps in `src/design/quorum.md`.
 fn is_lost_to_orphan(world: &World, key: &Key, value: &Header) -> bool {
     world.nodes.iter().filter_map(|node| node.disk.dropped(key)).any(|it| {
         it.content == Content::Tombstone

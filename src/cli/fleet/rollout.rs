@@ -42,7 +42,7 @@ off. With --ignore-away, it is enough that a site confirmed this apply before it
 
 In a pipeline, use `kvs apply --wait`. `kvs rollout` checks whichever apply its node has, which may
 not be yours. The token needs the `read` permission for the prefix. To show why a site has failed,
-the token must also be able to read that site's keys.";
+the token also needs the permission `read:.kvs-rollout`.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]

@@ -9,7 +9,7 @@
 //!
 //! This is safe because a replica has only chosen writes, and every majority includes a voter that
 //! has accepted a given chosen write. It also relies on the replica having applied each delete that
-//! it has seen; see "Replicas" in `DESIGN.md`.
+//! it has seen; see "Replicas" in `src/design/quorum.md`.
 //!
 //! If the replica cannot be used in this way, the list asks which registers have keys under the
 //! prefix, and reads all of those registers from the quorum. It always does that for the keys of

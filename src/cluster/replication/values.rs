@@ -5,7 +5,7 @@
 //!
 //! Several peers often name the same value, or ask for it. A second copy would only compete with the
 //! first for this node's link, so it waits while the first is [in transit](super::in_transit). By
-//! then it is usually not needed any more. "Large values" in `src/DESIGN.md` says when it stops waiting.
+//! then it is usually not needed any more. "Large values" in `src/design/replication.md` says when it stops waiting.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The ordered log: the ids of its entries, and the cursor that tells an acknowledged entry from a
-//! missing one. See "The log" in `src/DESIGN.md`.
+//! missing one. See "The log" in `src/design/replication.md`.
 //!
 //! An entry is an ordinary key, `FOLDER/NODE@RUN-NUMBER-RANDOM`. The part up to the `@` names its
 //! *writer*. The first entry of a run also has the place of its predecessor, before the random part.

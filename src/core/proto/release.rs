@@ -1,4 +1,4 @@
-//! Which protocol two nodes use. `DESIGN.md` says how a release may change it.
+//! Which protocol two nodes use. `src/design/deployment.md` says how a release may change it.
 
 use std::fmt;
 

@@ -1,5 +1,5 @@
 //! A *unit* is a set of records that a node stores in one commit, so that it never shows a part of a
-//! transaction. See "Whole transactions" in `src/DESIGN.md`.
+//! transaction. See "Whole transactions" in `src/design/replication.md`.
 
 use super::wire;
 use crate::model::Key;

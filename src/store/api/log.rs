@@ -1,4 +1,4 @@
-//! Reads the entries of logs in order, and acknowledges them. See "The log" in `src/DESIGN.md`.
+//! Reads the entries of logs in order, and acknowledges them. See "The log" in `src/design/replication.md`.
 //!
 //! Each member stores its own cursor for a writer, under `.kvs/cursors/HASH.MEMBER`, and reads the
 //! merge of all. So a consumer that moves between members causes no conflict.

@@ -3,7 +3,7 @@
 //!
 //! A site starts from the last time that it knew, and counts what passes, sleep included. Only a
 //! *correction* makes its time step: to its hub's time or, while it is offline, to its machine's.
-//! "Why a site's values get their lifetime" in `src/DESIGN.md` has the reason for each rule.
+//! "Why a site's values get their lifetime" in `src/design/sites.md` has the reason for each rule.
 
 use std::time::Duration;
 

@@ -140,7 +140,7 @@ async fn prometheus_and_the_dashboard_find_the_metrics_that_they_expect() {
     let mut known: BTreeSet<String> = described.map(str::to_owned).collect();
     known.extend(text.lines().filter_map(|line| line.split(['{', ' ']).next().map(str::to_owned)));
     // Metrics without samples are not exported, so also accept the documented ones.
-    known.extend(named(&fs::read_to_string("deploy/docs/NODE.md").unwrap()));
+    known.extend(named(&fs::read_to_string("deploy/docs/MONITORING.md").unwrap()));
 
     let alerts = fs::read_to_string("deploy/examples/grafana/alerts.yml").unwrap();
     let dashboard = fs::read_to_string("deploy/examples/grafana/dashboard.json").unwrap();

@@ -32,7 +32,7 @@ struct Value {
     latest_end: Timestamp,
     /// Whether it has been seen to expire in due time.
     has_expired: bool,
-    /// The caveats excuse an early end if the machine's clock was set while the site was stopped.
+    /// The promises allow an early end if the machine's clock was set while the site was stopped.
     is_excused: bool,
 }
 

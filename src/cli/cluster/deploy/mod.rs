@@ -4,7 +4,7 @@
 //! turns the inventory, the credentials ([`keys`]) and the hosts' [`facts`] into [`step`]s, and
 //! touches neither a file nor the network. Before that, [`checks`] uses the [`ledger`] to refuse
 //! any command that would reinstall a retired credential. [`script`] writes the steps down for the
-//! shell, and `host.sh` runs on the hosts. `src/DESIGN.md` has the rules, under "Deployments".
+//! shell, and `host.sh` runs on the hosts. `src/design/deployment.md` has the rules, under "Deployments".
 
 mod checks;
 mod facts;

@@ -7,7 +7,7 @@
 //! The hub stores a site's dots (write ids) as *runs* of consecutive dots, and the number of runs
 //! has a *cap*. To join runs, the site *claims* the dots between them: it asks the hub to count
 //! those dots as seen. A claim of the site's whole past is called a *floor*. See "Why a site costs
-//! the same at any age" in `src/DESIGN.md`.
+//! the same at any age" in `src/design/sites.md`.
 
 use std::time::Duration;
 

@@ -6,7 +6,7 @@
 //!
 //! A state is a [`Head`] and some [`Row`]s, and a [`Proposal`] carries only the rows that change.
 //! This module has the voter's rule ([`Vote`]), the [`Proposer`]'s choices, the [`VoterConfig`] and
-//! the messages. `kvs_cluster::quorum` drives them, and `src/DESIGN.md` says why each rule is
+//! the messages. `kvs_cluster::quorum` drives them, and `src/design/quorum.md` says why each rule is
 //! needed.
 
 mod config;
