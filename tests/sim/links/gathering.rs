@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use kvs_store::testing::put;
+use rand::Rng as _;
 use tokio::time::{Instant, sleep};
 
 use super::{Cluster, SECOND, with_cluster};
@@ -54,15 +55,18 @@ fn a_bulk_load_on_a_fast_link_is_pushed() {
         let store = cluster.node(0).store.clone();
         for round in 0..4 {
             cluster.take_traffic();
-            let keys: Vec<_> = (0..500).map(|n| format!("{round}/{n}")).collect();
-            let writes: Vec<_> = keys.iter().map(|key| (key.as_str(), Some(100))).collect();
+            // The simulated feed keeps few entries in memory, so the keys have to make it long.
+            let key = |_| [(); 20].map(|()| cluster.world.rng.next_u64().to_string()).concat();
+            let keys: Vec<_> = (0..60).map(key).collect();
+            let writes: Vec<_> = keys.iter().map(|key| (key.as_str(), Some(32))).collect();
             transact(&store, &mut cluster.world.rng, &writes).await;
             cluster.keys_written += keys.len();
             cluster.until(SECOND, "the peer has the transaction", Cluster::is_complete).await;
             sleep(SECOND / 10).await;
             // After an offer, the peer has to ask for each value.
             let (sent, _) = cluster.take_traffic().remove(1);
-            assert_eq!(sent.stream_bytes > 2000, round == 0, "{} bytes", sent.stream_bytes);
+            println!("{} bytes", sent.stream_bytes);
+            assert_eq!(sent.stream_bytes > 1000, round == 0);
         }
     });
 }
