@@ -246,6 +246,7 @@ impl Run {
                     book: self.book.clone(),
                     rng: StdRng::from_rng(&mut self.rng),
                     pause_ms_max,
+                    lists_all: true,
                 };
                 up.clients.spawn(client.run(up.no_more.clone()));
             }
@@ -354,6 +355,7 @@ impl Run {
                 book: self.book.clone(),
                 rng: StdRng::from_rng(&mut self.rng),
                 pause_ms_max: 0,
+                lists_all: false,
             };
             match client.read_for_good(&key, HEAL).await {
                 Ok(value) => values.insert(key, value),

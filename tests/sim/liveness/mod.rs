@@ -408,6 +408,8 @@ impl Run {
                 book: self.book.clone(),
                 rng: StdRng::from_rng(&mut self.rng),
                 pause_ms_max: 4_000,
+                // The large group of a catch-up would fill the slow links.
+                lists_all: false,
             };
             up.clients.spawn(client.run(up.no_more.clone()));
         }

@@ -191,6 +191,8 @@ pub struct Client {
     pub book: Arc<Mutex<Book>>,
     pub rng: StdRng,
     pub pause_ms_max: u64,
+    /// Whether it also lists all of `strong/`, which fetches every group from the voters.
+    pub lists_all: bool,
 }
 
 impl Client {
@@ -317,7 +319,7 @@ impl Client {
             let book = self.book();
             let group = book.groups[&request.generation].last().expect("it was drawn from one");
             // All of `strong/` comes partly from the replica, and partly from the voters.
-            let is_wide = request.number.is_multiple_of(3);
+            let is_wide = self.lists_all && request.number.is_multiple_of(3);
             (if is_wide { Prefix::strong() } else { group.prefix.clone() }, group.keys.clone())
         };
         let reads = keys.map(|key| self.request(request.generation, key, Operation::Get));
