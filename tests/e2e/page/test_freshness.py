@@ -4,7 +4,6 @@ import json
 import os
 import random
 import re
-import signal
 from contextlib import ExitStack, contextmanager
 from datetime import datetime, timezone
 
@@ -232,9 +231,9 @@ class Scene:
 
     @contextmanager
     def freeze(self):
-        self.near.process.send_signal(signal.SIGSTOP)
+        self.near.freeze()
         yield
-        self.near.process.send_signal(signal.SIGCONT)
+        self.near.thaw()
 
     @contextmanager
     def broken_reads(self):

@@ -2,7 +2,6 @@
 
 import base64
 import json
-import signal
 from urllib.parse import quote
 
 from browser import announces, check_accessible, click, row, save, shows, sign_in, tab, value
@@ -381,9 +380,9 @@ def test_the_page_continues_after_the_node_was_killed_or_frozen(page, node):
     expect(value(page)).to_have_text("after")
     expect(row(page, "b")).to_be_visible()
     expect(page.get_by_text("Connection lost")).to_be_hidden()
-    node.process.send_signal(signal.SIGSTOP)
+    node.freeze()
     shows(page, "Connection lost")
-    node.process.send_signal(signal.SIGCONT)
+    node.thaw()
     expect(page.get_by_text("Connection lost")).to_be_hidden()
 
 

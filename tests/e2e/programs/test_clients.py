@@ -2,7 +2,6 @@
 
 import json
 import re
-import signal
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -19,7 +18,7 @@ from rig.skipping import skip
 
 FAULTS = {
     "killed": lambda node: node.kill(),
-    "frozen": lambda node: node.process.send_signal(signal.SIGSTOP),
+    "frozen": lambda node: node.freeze(),
     "cut off": lambda node: node.cut(),
 }
 
@@ -145,10 +144,10 @@ def test_a_put_to_a_frozen_node_does_not_undo_the_next(language, project_for):
         put = lambda value: caller(call="put", key="door", value=value, **options)
         # A frozen node gets a request only on a connection whose handshake is over.
         eventually("it writes", lambda: "result" in put("closed"))
-        FAULTS["frozen"](first)
+        first.freeze()
         assert put("open") == {"error": "outcome_unknown"}
         eventually("it fails over", lambda: "result" in put("locked"))
-        first.process.send_signal(signal.SIGCONT)
+        first.thaw()
         first.reads("door", "locked")
         # A node finishes the requests that it has got before it stops.
         first.stop()

@@ -2,7 +2,6 @@
 
 import json
 import resource
-import signal
 import subprocess
 import threading
 import time
@@ -59,9 +58,9 @@ def test_thousands_of_calls_at_once_need_few_files(driver, node):
     assert outcomes([read(timeout=PATIENCE, retry_for=0)]) == ["ok"]
     # Go and Node.js raise their limit when they start.
     resource.prlimit(driver.process.pid, resource.RLIMIT_NOFILE, (256, 256))
-    node.process.send_signal(signal.SIGSTOP)
+    node.freeze()
     calls = [read() for _ in range(3000)]
-    node.process.send_signal(signal.SIGCONT)
+    node.thaw()
     assert Counter(outcomes(calls)) == {"ok": 3000}
 
 

@@ -7,7 +7,6 @@ requires each recovery to take at most 30 s, which a busy machine cannot promise
 import itertools
 import os
 import random
-import signal
 import threading
 import time
 from collections import Counter
@@ -195,9 +194,9 @@ def restarted(node, _proxy, chance):
 
 @contextmanager
 def frozen(node, *_):
-    node.process.send_signal(signal.SIGSTOP)
+    node.freeze()
     yield
-    node.process.send_signal(signal.SIGCONT)
+    node.thaw()
 
 
 @contextmanager

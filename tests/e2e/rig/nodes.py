@@ -3,6 +3,7 @@
 import http.client
 import json
 import os
+import signal
 import subprocess
 import time
 from collections import namedtuple
@@ -95,6 +96,14 @@ class BaseNode:
         process, self.process = self.process, None
         process.kill() if kill else process.terminate()
         process.wait(PATIENCE)
+
+    def freeze(self):
+        """Returns once every thread has stopped. They run on for a moment after the signal."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+    def thaw(self):
+        self.process.send_signal(signal.SIGCONT)
 
     def request(self, method, path, body=None, headers=None):
         with self.entered():
