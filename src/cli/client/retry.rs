@@ -1,16 +1,18 @@
-//! Repeats the steps of `import`, `apply` and `revert`, which can tolerate running twice.
+//! Repeats the steps of `import`, `apply` and `revert`, each with the uuid of its first attempt.
 //!
 //! The client cannot do this for them. It never sends a local write again once that is in doubt, and
 //! it would resend an imported value with a TTL that is out of date.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
 use reqwest::Method;
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{CONTENT_TYPE, HeaderName};
+use uuid::Uuid;
 
 use super::{Client, LONG_TIMEOUT, NodeRequest};
-use crate::error::Result;
+use crate::error::{CliError, Result};
 use kvs_core::model::ContentType;
 use kvs_runtime::clock::Clock;
 
@@ -29,6 +31,42 @@ pub(crate) async fn with_retries<T>(attempt: impl AsyncFn() -> Result<T>) -> Res
         tokio::time::sleep(PAUSE * 2_u32.pow(retry)).await;
     }
     attempt().await
+}
+
+/// The attempts at some writes of different local keys. They share a uuid, by which a node
+/// recognises a write that it has stored.
+#[derive(Clone)]
+pub(crate) struct Attempts {
+    uuid: Uuid,
+    is_in_doubt: Cell<bool>,
+}
+
+impl Attempts {
+    pub(crate) fn new() -> Self {
+        Self { uuid: Clock::system().uuid(), is_in_doubt: Cell::new(false) }
+    }
+
+    /// Like [`with_retries`], for an `attempt` that makes its write with [`Self::request`].
+    pub(crate) async fn run<T>(&self, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+        let note = |error: &CliError| self.is_in_doubt.update(|was| was || error.is_in_doubt());
+        with_retries(async || attempt().await.inspect_err(note)).await
+    }
+
+    /// Unlike a request with [`NodeRequest::uuid`], this one fails over.
+    pub(crate) fn request(&self, method: Method, path: &str) -> NodeRequest {
+        let request = NodeRequest::write(method, path)
+            .header(HeaderName::from_static("idempotency-key"), self.uuid.to_string());
+        if self.is_in_doubt.get() {
+            request.header(HeaderName::from_static("kvs-retry"), "true")
+        } else {
+            request
+        }
+    }
+
+    /// Whether `error` shows that an earlier attempt was stored. That may have had a longer TTL.
+    pub(crate) fn has_stored(&self, error: &CliError) -> bool {
+        self.is_in_doubt.get() && matches!(error.code(), "already_stored" | "idempotency_mismatch")
+    }
 }
 
 /// Sends a transaction to the node in use. Each attempt has the same uuid, so a retry gets the first

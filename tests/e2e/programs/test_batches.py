@@ -3,6 +3,7 @@
 import json
 import subprocess
 from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
@@ -11,6 +12,7 @@ from faults import Proxy  # type: ignore[import-not-found]
 from rig import ENVIRONMENT, PATIENCE, Cluster  # type: ignore[import-not-found]
 
 Batch = Callable[..., Any]
+TOMORROW = datetime.now(UTC) + timedelta(days=1)
 every_client = pytest.mark.parametrize("language", LIBRARIES)
 
 
@@ -78,12 +80,25 @@ def test_a_retry_writes_nothing_twice_and_does_not_guess(proxy: Any, batch: Batc
     assert revisions(node, "b") == 1
 
 
-def test_an_import_does_not_write_again_what_a_lost_answer_was_about(proxy: Any) -> None:
-    lines = [json.dumps({"key": f"k{n}", "data": n, "ttl": n % 2 * 600 or None}) for n in range(9)]
-    proxy.inject(lambda request: request.forward() and None)
-    command = [proxy.node.cluster.binary, "--url", proxy.url, "import", "-"]
+@pytest.mark.parametrize("size", [1, 100_000], ids=["in a batch", "alone"])
+@pytest.mark.parametrize("life", [{}, {"expires_at": TOMORROW.isoformat()}])
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_an_import_writes_once_although_an_answer_is_lost(
+    proxy: Any, size: int, life: dict[str, str], has_arrived: bool
+) -> None:
+    node = proxy.node
+
+    def lose_the_answer_and_overwrite(request: Any) -> None:
+        if has_arrived:
+            request.forward()
+        node.put("/kv/a", "rival")
+
+    proxy.inject(lose_the_answer_and_overwrite)
+    line = json.dumps({"key": "a", "text": "x" * size, **life})
+    command = [node.cluster.binary, "--url", proxy.url, "import", "-"]
     said = subprocess.check_output(
-        command, input="\n".join(lines), env=ENVIRONMENT, text=True, timeout=PATIENCE
+        command, input=line, env=ENVIRONMENT, text=True, timeout=PATIENCE
     )
-    assert said == "imported 9 records, 0 skipped\n"
-    assert [revisions(proxy.node, f"k{n}") for n in range(9)] == [1] * 9
+    assert said == "imported 1 record, 0 skipped\n"
+    assert node.get("/kv/a").body == (b"rival" if has_arrived else b"x" * size)
+    assert revisions(node, "a") == 2

@@ -1,7 +1,5 @@
 //! Compares and writes the small records of a round, in one request each.
 
-use std::cell::Cell;
-
 use reqwest::Method;
 use serde::Serialize;
 use serde_json::{Value as Json, json};
@@ -9,11 +7,11 @@ use serde_json::{Value as Json, json};
 use super::changed::{self, Mismatch};
 use super::source::SMALL_BYTES_MAX;
 use super::{Import, ImportOutcome};
-use crate::client::retry::with_retries;
-use crate::client::{Client, NodeRequest};
+use crate::client::Client;
+use crate::client::retry::Attempts;
 use crate::data::lines::ImportLine;
 use crate::data::write::TtlOption;
-use crate::error::{CliError, Result};
+use crate::error::Result;
 use kvs_client::api::Base64;
 use kvs_client::api::batch::BatchResult;
 use kvs_client::api::manifest::is_head;
@@ -69,43 +67,21 @@ pub(super) async fn compare(
 }
 
 /// Stores the records that a batch can take.
-///
-/// The uuids of a large import would make the node forget those of other clients. So the batch has
-/// none, and a retry finds out by reading which records it must not write again.
 pub(super) async fn store(
     client: &Client,
     clock: &Clock,
     args: &Import,
     records: &[ImportLine],
+    attempts: &Attempts,
 ) -> Result<Vec<Next>> {
-    let compares = Cell::new(args.changed);
-    with_retries(async || {
-        let stored = attempt(client, clock, args, records, compares.get()).await;
-        // The condition of `--if-absent` already keeps a retry from writing again.
-        if !args.if_absent && stored.as_ref().is_err_and(CliError::is_in_doubt) {
-            compares.set(true);
-        }
-        stored
-    })
-    .await
-}
-
-async fn attempt(
-    client: &Client,
-    clock: &Clock,
-    args: &Import,
-    records: &[ImportLine],
-    compares: bool,
-) -> Result<Vec<Next>> {
-    let mut known = if compares { compare(client, records).await? } else { Vec::new() }.into_iter();
+    let known = if args.changed { compare(client, records).await? } else { Vec::new() };
+    let mut known = known.into_iter();
     let absent = args.if_absent.then(|| json!({ "absent": true }));
     let (mut steps, mut puts, mut keys, mut sent) = (vec![], vec![], vec![], vec![]);
     for (index, record) in records.iter().enumerate() {
         steps.push(match (record.life.remaining(clock), known.next().flatten()) {
             (Err(at), _) => Next::Done(ImportOutcome::Expired(at)),
-            (_, Some(Mismatch::None)) if args.changed => Next::Done(ImportOutcome::Kept),
-            // This is a retry, which has found what its first attempt stored.
-            (_, Some(Mismatch::None)) => Next::Done(ImportOutcome::Stored),
+            (_, Some(Mismatch::None)) => Next::Done(ImportOutcome::Kept),
             (_, known @ Some(Mismatch::Lifetime(_))) => Next::Alone(known),
             (_, None) if args.changed || !takes(record) => Next::Alone(None),
             (Ok(ttl), _) => {
@@ -122,7 +98,7 @@ async fn attempt(
     if puts.is_empty() {
         return Ok(steps);
     }
-    let results = client.fetch_batch(NodeRequest::write(Method::POST, "/batch"), &puts, &keys);
+    let results = client.fetch_batch(attempts.request(Method::POST, "/batch"), &puts, &keys);
     for (index, result) in sent.into_iter().zip(results.await?.into_iter().flatten()) {
         let outcome = match result {
             BatchResult::Put(_) => ImportOutcome::Stored,

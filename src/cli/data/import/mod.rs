@@ -1,7 +1,8 @@
 //! The `import` command, which loads a directory tree or an export using ordinary writes.
 //!
 //! It works in rounds of different keys, so that the last line for a key wins. A round's small
-//! values share a [`batch`], and the others get a request each. The import stops at the first error without rolling back, and is safe to run again.
+//! values share a [`batch`], and the others get a request each. The import stops at the first error
+//! without rolling back, and is safe to run again.
 
 mod batch;
 mod changed;
@@ -29,7 +30,7 @@ use self::source::{InputPosition, SourceEvent};
 use super::changes;
 use super::lines::ImportLine;
 use super::write::TtlOption;
-use crate::client::retry::with_retries;
+use crate::client::retry::{Attempts, with_retries};
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
 use crate::error::{CliError, Result};
 use crate::notice;
@@ -312,7 +313,9 @@ async fn store_all(
     let mut tally = ImportTally::default();
     let counter = Counter::new("processed", "records");
     while let Some((places, records)) = rounds.next(&mut tally).await {
-        let steps = match batch::store(client, clock, args, &records).await {
+        let round = &Attempts::new();
+        let attempt = async || batch::store(client, clock, args, &records, round).await;
+        let steps = match round.run(attempt).await {
             Ok(steps) => steps,
             Err(error) => return tally.stopped_at_first(places, error),
         };
@@ -324,13 +327,17 @@ async fn store_all(
             }
         }
         let mut waiting = alone.into_iter().map(|(place, record, known)| async move {
-            // A retry stores the same value. But under strong/, it could undo a swap that has
-            // built on the first write.
-            let attempt = async || match store(client, clock, args, record, known.take()).await {
-                Err(error) if record.key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
-                stored => stored.map(Ok),
-            };
-            (place, with_retries(attempt).await.flatten())
+            // The batch may have stored it.
+            let attempts = &if batch::takes(record) { round.clone() } else { Attempts::new() };
+            let attempt =
+                async || match store(client, clock, args, record, known.take(), attempts).await {
+                    // A strong write has a new uuid each time, so it could undo a swap that has
+                    // built on the first attempt.
+                    Err(error) if record.key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
+                    Err(error) if attempts.has_stored(&error) => Ok(Ok(ImportOutcome::Stored)),
+                    stored => stored.map(Ok),
+                };
+            (place, attempts.run(attempt).await.flatten())
         });
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(WRITES_MAX).collect();
         let mut has_failed = false;
@@ -365,7 +372,15 @@ async fn store(
     args: &Import,
     record: &ImportLine,
     known: Option<Mismatch>,
+    attempts: &Attempts,
 ) -> Result<ImportOutcome> {
+    let request = |method, path: &str| {
+        if record.key.is_strong() {
+            NodeRequest::write_key(method, path, &record.key)
+        } else {
+            attempts.request(method, path)
+        }
+    };
     let difference = difference(client, args, record, known).await?;
     // The time that the comparison took must not be added to the lifetime.
     let ttl = match record.life.remaining(clock) {
@@ -374,17 +389,17 @@ async fn store(
     };
     match difference {
         Mismatch::None => return Ok(ImportOutcome::Kept),
-        _ if is_head(&record.key) => return store_head(client, args, record, ttl).await,
+        _ if is_head(&record.key) => {
+            return store_head(client, args, record, ttl, request(Method::POST, "/txn")).await;
+        }
         Mismatch::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
             return Ok(ImportOutcome::Stored);
         }
         Mismatch::Lifetime(_) | Mismatch::Value => {}
     }
     let path = key_path("kv", &record.key) + &ttl.map_or_default(TtlOption::query);
-    // The uuids of a large import would make the node forget those of other clients.
-    let mut request = NodeRequest::write_key(Method::PUT, &path, &record.key)
-        .needs_uuid(record.key.is_strong())
-        .header(CONTENT_TYPE, record.content_type.as_str());
+    let mut request =
+        request(Method::PUT, &path).header(CONTENT_TYPE, record.content_type.as_str());
     if args.if_absent {
         request = request.header(IF_NONE_MATCH, "*");
     }
@@ -406,6 +421,7 @@ async fn store_head(
     args: &Import,
     ImportLine { key, content_type, value, .. }: &ImportLine,
     ttl: Option<TtlOption>,
+    request: NodeRequest,
 ) -> Result<ImportOutcome> {
     let mut put = BTreeMap::from([
         ("key", json!(key)),
@@ -415,8 +431,7 @@ async fn store_head(
     put.extend(ttl.map(|ttl| ("ttl", json!(ttl))));
     let absent = args.if_absent.then(|| json!({ "key": key, "expected": { "absent": true } }));
     let txn = json!({ "compare": absent.as_slice(), "success": [{ "put": put }] });
-    let request =
-        NodeRequest::write_key(Method::POST, "/txn", key).header(CONTENT_TYPE, "application/json");
+    let request = request.header(CONTENT_TYPE, "application/json");
     let body = client.fetch(request.body(txn.to_string()), RESPONSE_TIMEOUT).await?;
     let TxnOutcome { succeeded, .. } = client.parse(&body)?;
     Ok(if succeeded { ImportOutcome::Stored } else { ImportOutcome::Kept })
