@@ -8,7 +8,6 @@ use serde_json::json;
 use super::listing::PrefixArg;
 use crate::client::Client;
 use crate::error::{CliError, Result};
-use crate::notice;
 use crate::output::envelope::{or_dash, short_time};
 use crate::output::{Grid, Output};
 use crate::words::{count, parse_duration, parse_time};
@@ -26,7 +25,8 @@ Examples:
 The answer is about the member that you ask, and about the sites that may write under the prefix.
 The exit status is 0 if the member has all of their writes from before that time. Otherwise it is 1,
 and the output lists the sites that are behind. It also lists, as `member`, each other member that
-this one has not synced with since that time, because only that member may have some of the writes.";
+this one has not synced with since that time, because only that member may have some of the writes.
+It is an error if no site may write under the prefix.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -52,9 +52,6 @@ pub(crate) async fn complete(client: &Client, args: &Complete, out: &mut Output<
     let printed = if out.is_json() {
         out.json(json!(answer).to_string().as_bytes())
     } else if *complete {
-        if *sites == 0 {
-            notice("no site may write under this prefix");
-        }
         out.text_only(&format!("complete until {until} ({all})"))
     } else {
         print_behind(behind, out)

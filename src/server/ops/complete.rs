@@ -8,6 +8,7 @@ use tokio::time::sleep_until;
 use super::shared::site_errors::explain;
 use super::shared::waiting::check_wait;
 use super::{Caller, Error, Ops};
+use kvs_client::api::code::Code;
 use kvs_client::api::log::{Completeness, SiteBehind};
 use kvs_core::model::{Prefix, Timestamp};
 
@@ -76,6 +77,11 @@ impl Ops {
         });
         let behind: Vec<_> = describe.chain(members).collect();
         let (complete, sites) = (behind.is_empty() && until <= self.clock().now(), views.len());
+        if complete && sites == 0 {
+            // Otherwise a mistyped prefix would always be complete.
+            let detail = format!("no site may write under `{prefix}`; see `kvs site list`");
+            return Err(Error::new(Code::SiteNotFound, detail));
+        }
         Ok(Completeness { complete, until: until.rfc3339(), sites, behind })
     }
 }

@@ -301,7 +301,7 @@ def test_a_token_needs_only_the_right_that_a_call_uses(nodes, open_log):
     assert reader.call("consume", key="elsewhere") == forbidden
     assert texts_of(reader.result("consume", limit=1, skip=["1"])) == ["1"]
     assert reader.call("consume", follow=True) == forbidden
-    assert reader.result("complete", wait=PATIENCE)[0] is True
+    assert reader.call("complete", wait=PATIENCE) == {"error": "site_not_found"}
     assert reader.left(n1) == ["1"]
 
 

@@ -110,8 +110,19 @@ async fn the_command_line_appends_prints_and_acknowledges() {
 }
 
 #[tokio::test]
+async fn a_prefix_that_no_site_writes_is_never_complete() {
+    let node = Testbed::clustered().node("n1", &[]).await;
+    site::add(&node, "shop", &["--write", "sales", "--read", "prices"]);
+    for prefix in ["sale", "prices"] {
+        let refused = on(&node, &["complete", prefix, "--wait", "1h"]);
+        refused.failed(1, &["no site may write", prefix]);
+    }
+}
+
+#[tokio::test]
 async fn a_time_without_an_offset_is_local() {
     let node = Testbed::clustered().node("n1", &[]).await;
+    site::add(&node, "shop", &["--write", "sales"]);
     for (typed, meant) in [
         ("2020-07-02", "2020-07-01T22:00:00Z"),
         ("2020-01-02 18:30", "2020-01-02T17:30:00Z"),
@@ -120,7 +131,7 @@ async fn a_time_without_an_offset_is_local() {
         let mut command = clean(binary());
         command.env("TZ", "CET-1CEST,M3.5.0,M10.5.0/3");
         command.args(["--url", node.url(), "complete", "sales", "--until", typed]);
-        let said = finish(command, b"").failed(0, &["no site may write"]).text();
+        let said = finish(command, b"").expect(0).text();
         assert!(said.contains(meant), "{typed}: {said}");
     }
 }

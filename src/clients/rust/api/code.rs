@@ -87,7 +87,7 @@ codes! {
     ReportNotFound = "report_not_found", 404, None, "Report not found",
         "The lost write has no report, probably because it has been resolved or dismissed.";
     SiteNotFound = "site_not_found", 404, None, "Site not found",
-        "No site has this name.";
+        "No site has this name, or may write under this prefix.";
     NoSuchRoute = "no_such_route", 404, None, "No such route",
         "The path matches no route.";
     MethodNotAllowed = "method_not_allowed", 405, None, "Method not allowed",

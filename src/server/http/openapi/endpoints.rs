@@ -501,9 +501,13 @@ static COMPLETE: ApiEndpoint = ApiEndpoint {
     query: Some(schema_of::<log::CompleteQuery>),
     headers: &[&AFTER_SEEN],
     replies: &[Success::json::<Completeness>("No site is behind, or the wait is over.")],
-    errors: &[KEY_ERRORS, READ_ERRORS, &[Code::BadDuration, Code::FeatureDisabled]],
-    example_path: Some("/complete/sales?until=2023-11-14T00:00:00Z"),
-    example: r#"{"complete":true,"until":"2023-11-14T00:00:00.000000Z","sites":0,"behind":[]}"#,
+    errors: &[
+        KEY_ERRORS,
+        READ_ERRORS,
+        &[Code::BadDuration, Code::SiteNotFound, Code::FeatureDisabled],
+    ],
+    example_path: Some("/complete/shops?until=2023-11-14T00:00:00Z"),
+    example: r#"{"complete":true,"until":"2023-11-14T00:00:00.000000Z","sites":1,"behind":[]}"#,
     ..endpoint("complete", Right::Read)
 };
 
@@ -743,7 +747,7 @@ static CLUSTER: ApiEndpoint = ApiEndpoint {
         "name":"n1","state":"alive","since":"2023-11-14T22:00:00.000000Z",
         "joined_at":"2023-11-01T00:00:00.000000Z",
         "gossip":"127.0.0.1:7946","peer":"127.0.0.1:7947","http":"127.0.0.1:8080",
-        "software":"kvs 0.5.0",
+        "software":"kvs 0.6.0",
         "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
         "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
         "lost_writes":0,
@@ -753,7 +757,7 @@ static CLUSTER: ApiEndpoint = ApiEndpoint {
         "id":"c5a8b1de-59a4-4d3e-8a51-6f0a3c1d2e4f","name":"n1","state":"alive",
         "since":"2023-11-14T22:00:00.000000Z",
         "joined_at":"2023-11-01T00:00:00.000000Z","gossip":"127.0.0.1:7946",
-        "peer":"127.0.0.1:7947","http":"127.0.0.1:8080","software":"kvs 0.5.0",
+        "peer":"127.0.0.1:7947","http":"127.0.0.1:8080","software":"kvs 0.6.0",
         "fingerprint":"0000000000000000000000000000000000000000000000000000000000000000",
         "fingerprint_at":"2023-11-14T22:13:20.000001Z","unseen":0,"last_sync_at":null,
         "lost_writes":0,

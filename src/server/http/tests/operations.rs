@@ -129,7 +129,7 @@ async fn examples_match_real_responses() {
                 rig::ops(Arc::new(Memory::default()), |config| config.clustering_enabled = true)
             }
             "put_site" => rig::hub(),
-            "sites" | "site" | "remove_site" | "admissions" | "admit" => {
+            "sites" | "site" | "remove_site" | "admissions" | "admit" | "complete" => {
                 let ops = rig::hub();
                 rig::send(&ops, request(operations().find(|it| it.id == "put_site").unwrap()))
                     .await;
