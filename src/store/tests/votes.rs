@@ -345,6 +345,18 @@ async fn a_tombstone_outlasts_the_earlier_writes_that_are_still_on_their_way() {
 }
 
 #[tokio::test]
+async fn a_tombstone_outlasts_a_recovery_that_may_find_its_value_in_a_vote() {
+    let replica = Replica::new().await;
+    let store = &replica.opened.store;
+    let founder = Voter { name: "n1".to_owned(), id: store.identity().node };
+    let founding = replica.config.founding(founder, [2; 32], 9, Timestamp::ZERO);
+    store.votes().learn_config(founding).await.unwrap();
+    replica.push(2, None).await;
+    store.maintenance().sweep().await.unwrap();
+    assert!(store.record_now(&key("strong/k")).unwrap().is_some());
+}
+
+#[tokio::test]
 async fn a_session_removes_a_deleted_value_only_once_no_older_one_can_arrive() {
     let replica = Replica::new().await;
     replica.push(3, Some(b"new")).await;

@@ -162,6 +162,12 @@ fn drop_outlived(
     Ok(work)
 }
 
+/// Whether a recovery is under way, in which only a tombstone may show that a vote is outdated.
+fn is_founding(batch: &WriteBatch<'_>) -> bool {
+    let config = batch.shared.votes.view().config;
+    config.exists() && !config.is_founded() && !config.voters.is_empty()
+}
+
 /// Drops a dead record, and returns how many entries that removed.
 pub(super) fn drop_record(
     batch: &mut WriteBatch<'_>,
@@ -170,7 +176,10 @@ pub(super) fn drop_record(
     swept: &mut Swept,
 ) -> Result<usize, StorageError> {
     // A sync session removes such a record later.
-    if batch.must_keep_dead_record(key, stored)? || batch.is_after_gap(key, &stored.header) {
+    if batch.must_keep_dead_record(key, stored)?
+        || batch.is_after_gap(key, &stored.header)
+        || (key.is_strong() && is_founding(batch))
+    {
         return Ok(0);
     }
     if needs_disk_space(batch) {

@@ -30,6 +30,8 @@ impl World {
             votes = Default::default();
         }
         let values = [0, 1].map(|it| self.surviving_values(founder, it, &votes[it].state));
+        let is_revived = values.iter().flatten().any(|it| self.has_seen_replaced(founder, it));
+        self.check(!is_revived, "a recovery revives a value whose end the founder has seen");
         let high_water = self.nodes[founder].disk.store.high_water;
         let known = votes.iter().map(|vote| vote.state.head.latest).fold(high_water, i64::max);
         let floor = if self.obeys(Rule::Floor) { known } else { 0 };
@@ -62,6 +64,14 @@ impl World {
             voted.value(key).or(copied.map(|it| Record { value: None, ends: None, ..it }))
         };
         (0..KEYS).filter(|key| register_of(*key) == register).filter_map(newest).collect()
+    }
+
+    /// Whether the node has seen a later write of this value's key.
+    fn has_seen_replaced(&self, node: usize, old: &Record) -> bool {
+        let context = &self.nodes[node].disk.store.context;
+        let mut later = context.range(old.dot..(old.dot.0 + 1, 0)).filter(|it| **it != old.dot);
+        old.value.is_some()
+            && later.any(|dot| self.published.get(dot).is_some_and(|it| it.key == old.key))
     }
 
     fn restart_register(&mut self, node: usize, register: usize, values: Vec<Record>) {

@@ -8,7 +8,7 @@ use crate::world::World;
 
 type Script = fn(&mut World);
 
-pub const ALL: [(&str, Script); 15] = [
+pub const ALL: [(&str, Script); 16] = [
     ("new voters fetch a write that was never chosen", fetch_an_unchosen_write),
     ("an old ballot is higher than the new ones", outlive_an_epoch),
     ("a page arrives after a promise", receive_a_late_page),
@@ -20,6 +20,7 @@ pub const ALL: [(&str, Script); 15] = [
     ("a voter returns after a recovery", return_after_a_recovery),
     ("a copy returns after a recovery", return_with_an_orphan),
     ("the founder has dropped the latest tombstone", recover_after_a_collection),
+    ("the founder has only a value's vote and its tombstone", recover_after_a_gap),
     ("a push arrives between a session's comparison and its end", push_during_a_session),
     ("a push arrives after its key's tombstone was dropped", push_after_a_collection),
     ("a push arrives after a session has removed its key", push_after_a_removal),
@@ -223,6 +224,17 @@ fn recover_after_a_collection(world: &mut World) {
     world.work_off(2);
     world.drain();
     world.sync(1, 2);
+}
+
+fn recover_after_a_gap(world: &mut World) {
+    world.begin_quorum(&[0, 1, 2]);
+    world.write_and_hold_push(0, Put(1000));
+    let vote = world.nodes[2].disk.votes[0].clone();
+    let delete = world.write_and_hold_push(0, Delete(None));
+    world.nodes[2].disk.votes[0] = vote;
+    world.deliver(&Message { to: 2, ..delete });
+    world.collect(2, 0);
+    world.found(2, &[]);
 }
 
 fn push_during_a_session(world: &mut World) {
