@@ -212,7 +212,9 @@ extract_source() {
 build_old() {
     local dir=$releases/$1
     [[ ! -x $dir/kvs ]] || return 0
-    extract_source "$1" && build_other "$@" && mkdir -p "$dir" &&
+    # A newer compiler has lints that an old release cannot pass.
+    extract_source "$1" && sed -i 's/= "deny"$/= "warn"/' "$work/source/Cargo.toml" || return 1
+    build_other "$@" && mkdir -p "$dir" &&
         mv "${@/#/$work/}" "$dir" && mv "$dir/$1" "$dir/kvs"
 }
 
