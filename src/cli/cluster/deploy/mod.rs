@@ -218,7 +218,8 @@ pub(crate) fn plan(args: &Plan) -> Result {
     script::write(&steps, &situation, args)
 }
 
-/// Writes the files that `changes` has contents for. Only certificates and public keys are readable by others.
+/// Writes the files that `changes` has contents for. Only certificates and public keys are
+/// readable by others.
 pub(crate) fn write_files(dir: &Path, changes: &[(String, Option<String>)]) -> Result {
     for (name, text) in changes {
         let path = dir.join(name);
