@@ -20,6 +20,8 @@ const RUN_RANDOM_BITS: u32 = 20;
 const RUNS_MAX: usize = 16;
 
 /// A place among the entries of one writer.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Place {
     /// Each start of the writer's process begins a run.
@@ -122,6 +124,8 @@ pub struct Notice {
 }
 
 /// How far a run has got. The greater of two is the more recent.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Progress {
     /// Each entry up to this number was given to the consumer, or reported missing.
@@ -133,6 +137,8 @@ struct Progress {
 }
 
 /// How far the latest runs of one writer are acknowledged.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor(BTreeMap<u64, Progress>);
 

@@ -153,6 +153,8 @@ pub struct Hello {
 }
 
 /// A site's answer to [`HubMessage::Identify`].
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataDirectory {
     /// When the site first opened the directory. To the microsecond, this tells two machines apart.
@@ -164,6 +166,8 @@ pub struct DataDirectory {
 }
 
 /// What a site says about its writes, at the start and at the end of a session.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutboxState {
     /// How many no hub has acknowledged.
@@ -175,6 +179,8 @@ pub struct OutboxState {
 }
 
 /// A member whose context covers `runs` has all of a site's writes from before `until`.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delivery {
     /// A time before a complete session began, by the hub's clock.
@@ -602,6 +608,8 @@ impl From<String> for SiteClaim {
 }
 
 /// Each kind of unit has its own place on the hub, so that they can travel side by side.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Slot {
     /// A part of the ordered queue.
@@ -613,6 +621,8 @@ pub enum Slot {
 }
 
 /// A place in the changes of one hub.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
     /// Positions of different epochs cannot be compared.

@@ -68,6 +68,8 @@ pub(crate) fn if_intact(base: Base) -> Base {
 }
 
 /// A member's report. It has the member's name, because it may outlast the membership.
+///
+/// Its format is frozen.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct MemberReport {
     pub node: NodeId,

@@ -13,7 +13,7 @@ use kvs_core::proto::site::SiteClaim;
 const PREFIX: &[u8] = b"subject/";
 
 /// The hash keeps the key out of files that outlast it.
-fn name(key: &Key) -> Vec<u8> {
+pub(crate) fn name(key: &Key) -> Vec<u8> {
     [PREFIX, blake3::hash(key.as_bytes()).as_bytes()].concat()
 }
 

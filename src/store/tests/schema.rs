@@ -44,6 +44,15 @@ fn the_schema_of_rows_is_pinned() {
         .named::<StoredEpoch>("epoch of the feed")
         .named::<StoredLeaf<Bytes>>("leaf of the Merkle tree")
         .json_with::<Backup>("2026-12-31T00:00:00Z")
+        .value("name of a subject", crate::format::subjects::name(&Key::parse("a").unwrap()))
+        .value(
+            "names of a restore",
+            [crate::state::restored::KEY, crate::format::meta::RESTORED_AT],
+        )
+        .value(
+            "key of a closed site",
+            crate::backup::closed_key(SiteNumber::new(1).unwrap()).as_str(),
+        )
         .check("rows");
 }
 

@@ -405,6 +405,8 @@ pub struct Superseded {
 }
 
 /// The latest common ancestor of a lost write and its winner.
+///
+/// Its format is frozen.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Base {
     /// It had left the history, was too large, or has been dropped to make room.

@@ -17,6 +17,8 @@ use kvs_core::model::{Key, Timestamp};
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(366 * 86_400);
 
 /// A writer's latest entry.
+///
+/// Its format is frozen.
 #[derive(Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Tail {
     place: Place,

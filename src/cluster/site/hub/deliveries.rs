@@ -13,6 +13,8 @@ use kvs_core::proto::site::Delivery;
 const AWAITED_MAX: Duration = Duration::from_secs(300);
 
 /// What a hub has last heard from a site that is connected to it.
+///
+/// Its format is frozen.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Answer {
     pub site: u64,

@@ -49,6 +49,8 @@ fn settings_of(site: &SiteRecord) -> Settings {
 }
 
 /// The field that an edition adds to the JSON of a [`SiteRecord`]. A member of 0.5.0 drops it.
+///
+/// Its format is frozen.
 #[derive(Deserialize)]
 struct SettingDates {
     changed_at: Option<BTreeMap<String, Timestamp>>,
@@ -235,6 +237,15 @@ mod tests {
             quota_bytes: 1,
             loss_accepted_at: None,
         }
+    }
+
+    #[test]
+    fn the_schema_is_pinned() {
+        let names = Vec::from_iter(settings_of(&site(&["a"], &["b"])).into_keys());
+        kvs_schema::Schema::default()
+            .json::<SettingDates>()
+            .value("names of a site's settings", names)
+            .check("editions");
     }
 
     /// What a member stores if it changes `base` to `site` at the time `at`.

@@ -29,6 +29,8 @@ const HURRY_PAUSE: Duration = Duration::from_millis(500);
 const HURRY_PAUSE_PER_SITE: Duration = Duration::from_millis(2);
 
 /// Asks a hub about the sites that may write under a prefix.
+///
+/// Its format is frozen.
 #[derive(Clone, Serialize, Deserialize)]
 pub(super) struct Question {
     prefix: Prefix,

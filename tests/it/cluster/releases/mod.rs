@@ -10,6 +10,9 @@ use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use reqwest::Method;
 use serde_json::json;
+use tempfile::TempDir;
+
+mod shop;
 
 use crate::support::command::{kvs, on};
 use crate::support::node::{Place, copy_directory};
@@ -28,7 +31,8 @@ fn members() -> Testbed {
     members
 }
 
-fn shop(join_prefix: &str) -> Place {
+fn shop(files: &Path) -> Place {
+    let join_prefix = fs::read_to_string(files.join("join-prefix")).unwrap();
     site::place("shop", &format!("{join_prefix}{}", BASE64_URL_SAFE_NO_PAD.encode(SEVENS)))
 }
 
@@ -65,26 +69,44 @@ async fn record(archive: &Path) {
     n1.client.put("/kv/app/deleted", "x").await.expect(201);
     n1.client.delete("/kv/app/deleted").await.expect(200);
 
-    let key = kvs_cluster::peer::site_key(&SEVENS).to_string();
-    let terms = json!({ "public_key": key, "write": ["app"] }).to_string();
-    let added = n1.client.put_json("/sites/shop", terms).await.expect(201).json();
-    let join_prefix = added["join_prefix"].as_str().unwrap();
-    fs::write(files.path().join("join-prefix"), join_prefix).unwrap();
-    let mut shop = shop(join_prefix).start().await;
-    site::settled(&shop).await;
+    let mut shop = add_shop(&n1, "app", files.path()).await;
     on(&n1, &["backup", "backup"]).expect(0);
     n1.client.put("/kv/late", "x").await.expect(201);
     n1.kill();
     n2.kill();
     shop.client.put("/kv/app/unsent", "x").await.expect(201);
     shop.kill();
-    copy_directory(&n1.place.data_dir(), &files.path().join("member"));
-    copy_directory(&shop.place.data_dir(), &files.path().join("site"));
+    pack(files.path(), [&n1, &shop], archive);
+}
+
+/// Archives the `files`, with the data directories of a member and a site.
+fn pack(files: &Path, [member, site]: [&Node; 2], archive: &Path) {
+    copy_directory(&member.place.data_dir(), &files.join("member"));
+    copy_directory(&site.place.data_dir(), &files.join("site"));
     // RocksDB's logs of its own doings name the paths of this machine.
-    tar(
-        files.path(),
-        &["--exclude=LOG*", "--numeric-owner", "-czf", archive.to_str().unwrap(), "."],
-    );
+    tar(files, &["--exclude=LOG*", "--numeric-owner", "-czf", archive.to_str().unwrap(), "."]);
+}
+
+fn unpack(archive: &Path) -> TempDir {
+    let files = tempfile::tempdir().unwrap();
+    tar(files.path(), &["--no-same-owner", "-xzf", archive.to_str().unwrap()]);
+    files
+}
+
+/// Adds a site that may write `prefix`, and starts it. Saves the public part of its join string.
+async fn add_shop(member: &Node, prefix: &str, files: &Path) -> Node {
+    let key = kvs_cluster::peer::site_key(&SEVENS).to_string();
+    let terms = json!({ "public_key": key, "write": [prefix] }).to_string();
+    let added = member.client.put_json("/sites/shop", terms).await.expect(201).json();
+    fs::write(files.join("join-prefix"), added["join_prefix"].as_str().unwrap()).unwrap();
+    let shop = shop(files).start().await;
+    site::settled(&shop).await;
+    shop
+}
+
+/// The old CA's key is gone, so the site needs a new join string to deliver its writes.
+fn rekeyed_shop(member: &Node) -> Place {
+    site::place("shop", on(member, &["site", "rekey", "shop"]).expect(0).text().trim())
 }
 
 async fn has_the_shared_values(node: &Node) {
@@ -96,8 +118,7 @@ async fn has_the_shared_values(node: &Node) {
 }
 
 async fn read(archive: &Path) {
-    let files = tempfile::tempdir().unwrap();
-    tar(files.path(), &["--no-same-owner", "-xzf", archive.to_str().unwrap()]);
+    let files = unpack(archive);
     let path = |name: &str| files.path().join(name).to_str().unwrap().to_owned();
     kvs(["restore", &path("backup"), "--data-dir", &path("restored")]).expect(0);
     for name in ["member", "restored", "site"] {
@@ -118,13 +139,10 @@ async fn read(archive: &Path) {
     n1.reads(&format!("/history/app/a?uuid={UUID}"), "first").await;
     assert_eq!(n1.client.get("/superseded").await.json()["items"][0]["lost"]["text"], "lost");
 
-    let join_prefix = fs::read_to_string(path("join-prefix")).unwrap();
-    let mut away = start_in(shop(&join_prefix), &path("site")).await;
+    let mut away = start_in(shop(files.path()), &path("site")).await;
     has_the_shared_values(&away).await;
     away.stop().await;
-    // The old CA's key is gone, so the site needs a new join string to deliver its write.
-    let join = on(&n1, &["site", "rekey", "shop"]).expect(0).text();
-    let _back = start_in(site::place("shop", join.trim()), &path("site")).await;
+    let _back = start_in(rekeyed_shop(&n1), &path("site")).await;
     n1.reads("/kv/app/unsent", "x").await;
 }
 
@@ -142,6 +160,10 @@ async fn the_files_of_every_release_can_be_read() {
     assert!(!releases.is_empty());
     for release in releases {
         read(&release.join("files.tar.gz")).await;
+        // Releases up to 0.5.0 have neither logs nor any of its other features.
+        if release.join("shop.tar.gz").exists() {
+            shop::read(&release.join("shop.tar.gz")).await;
+        }
     }
 }
 
@@ -154,4 +176,6 @@ async fn this_build_reads_its_own_files() {
     fs::create_dir_all(&dir).unwrap();
     record(&dir.join("files.tar.gz")).await;
     read(&dir.join("files.tar.gz")).await;
+    shop::record(&dir.join("shop.tar.gz")).await;
+    shop::read(&dir.join("shop.tar.gz")).await;
 }
