@@ -230,6 +230,8 @@ fn recover_after_a_gap(world: &mut World) {
     world.begin_quorum(&[0, 1, 2]);
     world.write_and_hold_push(0, Put(1000));
     let vote = world.nodes[2].disk.votes[0].clone();
+    // A push names the write that it replaces.
+    world.write_and_hold_push(0, Put(2000));
     let delete = world.write_and_hold_push(0, Delete(None));
     world.nodes[2].disk.votes[0] = vote;
     world.deliver(&Message { to: 2, ..delete });
