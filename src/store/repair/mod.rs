@@ -454,8 +454,11 @@ impl<'a> NewDatabase<'a> {
         self.copy_meta_entry::<NodeMode>(source, last, meta::MODE)?;
         self.copy_meta_entry::<(u64, String)>(source, last, meta::COPIED_VOTER)?;
         // A site may be cut off for weeks, so it goes on serving what it has.
-        if self.copy_meta_entry::<meta::Grant>(source, last, meta::GRANT)?.is_some() {
-            self.copy_meta_entry::<()>(source, last, meta::BOOTSTRAPPED)?;
+        if let Some(grant) = self.copy_meta_entry::<meta::Grant>(source, last, meta::GRANT)? {
+            // If the commit that opened its prefixes is lost, it would refuse every client as ready.
+            if grant.served.prefixes().next().is_some() {
+                self.copy_meta_entry::<()>(source, last, meta::BOOTSTRAPPED)?;
+            }
             self.copy_meta_entry::<Timestamp>(source, last, meta::UNCHECKED_SINCE)?;
             self.copy_meta_entry::<Duration>(source, last, meta::MACHINE_AHEAD)?;
             self.copy_meta_entry::<bool>(source, last, meta::MACHINE_WAS_RIGHT)?;

@@ -7,8 +7,9 @@ use super::*;
 use crate::engine::{Changes, RecordVisitor, ScanVisitor};
 use crate::repair::damage::{all_keys, scan_readable};
 use crate::repair::{Kept, auto_repair, repair};
-use kvs_core::model::{NodeId, Prefix};
+use kvs_core::model::{NodeId, Prefix, SiteScope, Timestamp};
 use kvs_core::proto::context::{CausalContext, RUNS_STORED_MAX, Run};
+use kvs_core::proto::site::Terms;
 
 /// An engine that records its commits and reads, and counts the entries that scans visit.
 #[derive(Default)]
@@ -105,6 +106,27 @@ async fn every_run_of_missing_commits_is_noticed_and_can_be_repaired() {
             assert_ne!(store.identity().node, identity.node);
         }
     }
+}
+
+#[tokio::test]
+async fn a_repaired_site_that_may_serve_no_prefix_waits_for_its_hub() {
+    let (engine, clock) = (Arc::new(Recording::default()), Fixed::new(START, 1));
+    let opened = Opened::new(engine.clone(), &clock);
+    let scope = SiteScope::new(vec![Prefix::parse("a").unwrap()], Vec::new()).unwrap();
+    let terms = Terms { scope, hubs: vec![], authorities: vec![], changed_at: Timestamp::ZERO };
+    opened.store.site().accept_terms([1; 32], terms, CausalContext::default()).await.unwrap();
+    let lost = engine.commits.lock().len();
+    opened.store.site().serve_whole_scope().await.unwrap();
+    opened.store.sessions().mark_bootstrapped().await.unwrap();
+    opened.close();
+    let damaged = Arc::new(Memory::default());
+    for (_, changes) in engine.commits.lock().iter().enumerate().filter(|(at, _)| *at != lost) {
+        damaged.commit(changes).unwrap();
+    }
+    repair(damaged.as_ref(), &Clock::from_source(clock)).unwrap();
+    let store = try_open(damaged).unwrap();
+    assert_eq!(store.site().served_scope().prefixes().count(), 0);
+    assert!(!store.sessions().is_bootstrapped());
 }
 
 #[tokio::test]
