@@ -10,6 +10,7 @@ use uuid::Uuid;
 
 use super::words::count;
 use kvs_client::Error;
+use kvs_client::api::Problem;
 use kvs_client::api::code::UUID_FORGOTTEN;
 use kvs_runtime::config::ConfigError;
 use kvs_server::node::NodeError;
@@ -157,6 +158,12 @@ impl CliError {
             (_, code) => format!("{code}: the write may or may not have happened"),
         };
         self.context(|_| format!("{what}; to settle it, repeat the write with the uuid {uuid}"))
+    }
+
+    /// The uuid of the value on which a condition has failed.
+    pub(crate) fn current_uuid(&self) -> Option<Uuid> {
+        let problem: Problem<'_> = serde_json::from_slice(&self.rejection()?.body).ok()?;
+        Some(problem.current??.uuid)
     }
 
     fn rejection(&self) -> Option<&ErrorResponse> {

@@ -16,6 +16,8 @@ use crate::error::{CliError, Result};
 use kvs_core::model::ContentType;
 use kvs_runtime::clock::Clock;
 
+/// How long a node may take to show that it is alive.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRIES_MAX: u32 = 7;
 /// The first pause, which doubles after each attempt.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -47,9 +49,20 @@ impl Attempts {
     }
 
     /// Like [`with_retries`], for an `attempt` that makes its write with [`Self::request`].
-    pub(crate) async fn run<T>(&self, attempt: impl AsyncFn() -> Result<T>) -> Result<T> {
+    pub(crate) async fn run<T>(
+        &self,
+        client: &Client,
+        attempt: impl AsyncFn() -> Result<T>,
+    ) -> Result<T> {
         let note = |error: &CliError| self.is_in_doubt.update(|was| was || error.is_in_doubt());
-        with_retries(async || attempt().await.inspect_err(note)).await
+        with_retries(async || {
+            if self.is_in_doubt.get() {
+                // A write in doubt never leaves its node, but a read fails over if that is frozen.
+                client.fetch(NodeRequest::get("/health/live"), PROBE_TIMEOUT).await?;
+            }
+            attempt().await.inspect_err(note)
+        })
+        .await
     }
 
     /// Unlike a request with [`NodeRequest::uuid`], this one fails over.
@@ -65,7 +78,10 @@ impl Attempts {
 
     /// Whether `error` shows that an earlier attempt was stored. That may have had a longer TTL.
     pub(crate) fn has_stored(&self, error: &CliError) -> bool {
-        self.is_in_doubt.get() && matches!(error.code(), "already_stored" | "idempotency_mismatch")
+        // Another node checks the condition first, which the earlier attempt may have ended.
+        let is_current = error.current_uuid() == Some(self.uuid);
+        self.is_in_doubt.get()
+            && (is_current || matches!(error.code(), "already_stored" | "idempotency_mismatch"))
     }
 }
 

@@ -102,3 +102,28 @@ def test_an_import_writes_once_although_an_answer_is_lost(
     assert said == "imported 1 record, 0 skipped\n"
     assert node.get("/kv/a").body == (b"rival" if has_arrived else b"x" * size)
     assert revisions(node, "a") == 2
+
+
+@pytest.mark.parametrize("has_arrived", [True, False])
+def test_an_import_leaves_a_node_that_has_stopped_answering(has_arrived: bool) -> None:
+    with Cluster("n1", "n2") as cluster:
+        first, second = cluster.start()
+
+        def fall_silent(request: Any) -> None:
+            if has_arrived:
+                request.forward()
+                second.reads("a", "x")
+            proxy.lasting_fault = lambda later: later.wait_for_hangup(PATIENCE)
+
+        with Proxy(first) as proxy:
+            proxy.inject(fall_silent)
+            command = [cluster.binary, "--url", f"{proxy.url},{second.url}", "import", "-"]
+            said = subprocess.check_output(
+                [*command, "--if-absent"],
+                input='{"key": "a", "text": "x"}',
+                env=ENVIRONMENT,
+                text=True,
+                timeout=PATIENCE,
+            )
+        assert said == "imported 1 record, 0 skipped, 0 already existed\n"
+        assert revisions(second, "a") == 1

@@ -315,7 +315,7 @@ async fn store_all(
     while let Some((places, records)) = rounds.next(&mut tally).await {
         let round = &Attempts::new();
         let attempt = async || batch::store(client, clock, args, &records, round).await;
-        let steps = match round.run(attempt).await {
+        let steps = match round.run(client, attempt).await {
             Ok(steps) => steps,
             Err(error) => return tally.stopped_at_first(places, error),
         };
@@ -337,7 +337,7 @@ async fn store_all(
                     Err(error) if attempts.has_stored(&error) => Ok(Ok(ImportOutcome::Stored)),
                     stored => stored.map(Ok),
                 };
-            (place, attempts.run(attempt).await.flatten())
+            (place, attempts.run(client, attempt).await.flatten())
         });
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(WRITES_MAX).collect();
         let mut has_failed = false;
@@ -404,7 +404,9 @@ async fn store(
         request = request.header(IF_NONE_MATCH, "*");
     }
     let body = match client.fetch(request.body(record.value.clone()), RESPONSE_TIMEOUT).await {
-        Err(error) if args.if_absent && error.status() == Some(412) => {
+        Err(error)
+            if args.if_absent && error.status() == Some(412) && !attempts.has_stored(&error) =>
+        {
             return Ok(ImportOutcome::Kept);
         }
         body => body?,

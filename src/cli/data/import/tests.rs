@@ -23,12 +23,13 @@ fn ok(request: &Request) -> Vec<u8> {
 fn refusing_batches(answer: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Canned {
     Canned::new(move |request| match request.line.as_str() {
         "POST /batch" => response("413 Too Large", "", &problem("too_many_operations", "no", "")),
+        "GET /health/live" => response("200 OK", "", "{}"),
         _ => answer(request),
     })
 }
 
 fn puts(node: &Canned) -> Vec<Request> {
-    node.requests().into_iter().filter(|request| request.line != "POST /batch").collect()
+    node.requests().into_iter().filter(|request| request.line.starts_with("PUT ")).collect()
 }
 
 fn args(from: std::path::PathBuf, prefix: &str) -> Import {
