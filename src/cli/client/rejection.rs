@@ -70,6 +70,8 @@ fn describe_problem(
     let Some(current) = current else {
         return if code == "key_not_found" {
             detail.to_string()
+        } else if code == "no_such_route" {
+            format!("{code}: this node lacks a route that the command needs; upgrade the node")
         } else {
             format!("{code}: {}", detail.replace(LOCAL_PARAMETER, LOCAL_OPTION))
         };

@@ -72,6 +72,8 @@ fn describe_wait(Completeness { until, sites, behind, .. }: &Completeness) -> St
         "that time is in the future".to_owned()
     } else if members == 0 {
         format!("waiting for {of_sites}")
+    } else if *sites == 0 {
+        format!("no known site may write under this prefix; waiting for {of_members}")
     } else if members == behind.len() {
         format!("waiting for {of_members}")
     } else {

@@ -376,7 +376,8 @@ async fn find_report(client: &Client, key: &Key, uuid: Option<Uuid>) -> Result<V
     found.ok_or_else(|| CliError::Failed {
         code: "no_report",
         message: format!(
-            "key {} has no such superseded write; it may have been resolved already",
+            "key {} has no such superseded write; it may have been resolved already, or the node \
+             may be older than this command",
             quoted(key.as_str())
         ),
     })

@@ -79,8 +79,8 @@ impl Ops {
         let (complete, sites) = (behind.is_empty() && until <= self.clock().now(), views.len());
         if complete && sites == 0 {
             // Otherwise a mistyped prefix would always be complete.
-            let detail = format!("no site may write under `{prefix}`; see `kvs site list`");
-            return Err(Error::new(Code::SiteNotFound, detail));
+            let detail = "no site may write under this prefix; compare it with `kvs site list`";
+            return Err(Error::fixed(Code::SiteNotFound, detail));
         }
         Ok(Completeness { complete, until: until.rfc3339(), sites, behind })
     }

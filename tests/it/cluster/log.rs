@@ -115,7 +115,7 @@ async fn a_prefix_that_no_site_writes_is_never_complete() {
     site::add(&node, "shop", &["--write", "sales", "--read", "prices"]);
     for prefix in ["sale", "prices"] {
         let refused = on(&node, &["complete", prefix, "--wait", "1h"]);
-        refused.failed(1, &["no site may write", prefix]);
+        refused.failed(1, &["no site may write"]);
     }
 }
 

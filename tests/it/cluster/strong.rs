@@ -138,6 +138,7 @@ async fn the_voters_can_be_replaced_and_recovered() {
     let last = &cluster.nodes[3];
     last.client.get("/kv/strong/a").await.refused(503, "no_quorum");
     last.client.put("/kv/strong/a", "3").await.refused(503, "no_quorum");
+    on(last, &["ls", "strong"]).failed(1, &["no_quorum", "--consistency local"]);
     assert_eq!(last.client.get("/kv/strong/a?consistency=local").await.text(), "2");
     last.client.put("/kv/local", "x").await.expect(201);
     assert!(on(last, &["quorum"]).text().contains("no majority"));

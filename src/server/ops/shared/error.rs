@@ -142,11 +142,19 @@ impl Error {
 
     /// For a site's request that has not changed anything at its hub.
     pub(crate) fn hub_unreachable(why: impl Display) -> Self {
-        let detail = format!(
-            "this site needs its hub for strong keys ({why}); nothing was changed. To read the \
-             site's copy, add `consistency=local`, or `stale` under /v1"
-        );
-        Self::new(Code::NoQuorum, detail)
+        let detail =
+            format!("this site needs its hub for strong keys ({why}); nothing was changed");
+        Self::new(Code::NoQuorum, detail).or_read_locally()
+    }
+
+    /// Says how to read without a majority, if that is what is missing.
+    pub(crate) fn or_read_locally(mut self) -> Self {
+        if self.code == Code::NoQuorum {
+            let advice =
+                ". To read this node's copy, add `consistency=local`, or `stale` under /v1";
+            self.detail.to_mut().push_str(advice);
+        }
+        self
     }
 
     pub(crate) fn key_not_found(key: &Key) -> Self {

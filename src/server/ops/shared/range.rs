@@ -228,8 +228,10 @@ impl RangeReader<'_> {
     ) -> Result<(BTreeMap<Key, Entry>, usize), Error> {
         let mut first = FirstNames { most: limit + 1, ..FirstNames::default() };
         for (scope, parts) in self.quorum_reads() {
-            let mut pages = strong_pages(self.ops, &scope, after).await?;
-            while let Some(ListPage { values, complete_to }) = pages.next().await.transpose()? {
+            let mut pages = self.await_quorum(strong_pages(self.ops, &scope, after)).await?;
+            while let Some(ListPage { values, complete_to }) =
+                self.await_quorum(async { pages.next().await.transpose() }).await?
+            {
                 for (key, mut entry) in values.into_iter().filter(|(key, _)| cover(parts, key)) {
                     entry.body.take_if(|_| !self.with_values);
                     if let Some(name) = naming(&key).filter(|_| self.caller.may_read(&key)) {
@@ -288,7 +290,12 @@ impl RangeReader<'_> {
         &self,
         read: impl Future<Output = Result<T, QuorumError>>,
     ) -> Result<T, Error> {
-        if self.is_urgent { self.ops.with_short_timeout(read).await } else { Ok(read.await?) }
+        let read = if self.is_urgent {
+            self.ops.with_short_timeout(read).await
+        } else {
+            read.await.map_err(Error::from)
+        };
+        read.map_err(Error::or_read_locally)
     }
 }
 

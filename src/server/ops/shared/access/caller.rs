@@ -228,7 +228,8 @@ impl Caller {
                 "requests without a token lack the scope `{scope}`; to grant it, add it to \
                  --anonymous-scopes (for a service, KVS_ANONYMOUS_SCOPES in /etc/kvs/environment), \
                  and restart the node. Every user of this machine then has it, so do not grant a \
-                 scope that covers private files"
+                 scope that covers private files. To manage the node, use kvs.sock in its data \
+                 directory instead"
             ),
         };
         Error::new(Code::Forbidden, detail).with(Extra::MissingScope(scope))
