@@ -283,6 +283,7 @@ fn fresh_seeds_keep_the_promises() {
     }
     println!("{counts:?}");
     let seeds = outcomes.len() as u64;
+    let count_of = |kind| counts.get(kind).copied().unwrap_or_default();
     for (kind, least) in [
         ("entries consumed", 40 * seeds),
         ("entries lost", seeds),
@@ -290,7 +291,7 @@ fn fresh_seeds_keep_the_promises() {
         ("late arrivals", seeds / 5),
         ("counted gaps", seeds / 5),
         ("gaps without an end", seeds / 2),
-        ("deliveries without an exemption", 10 * counts["deliveries after an unknowable gap"]),
+        ("deliveries without an exemption", 10 * count_of("deliveries after an unknowable gap")),
         ("claims in complete answers", 5 * seeds),
         ("claims without an exemption", 15 * seeds),
         ("claims while later writes were missing", 5 * seeds),
@@ -298,7 +299,7 @@ fn fresh_seeds_keep_the_promises() {
         ("rollbacks", seeds / 3),
         ("replaced machines", seeds / 3),
     ] {
-        let count = counts.get(kind).copied().unwrap_or_default();
+        let count = count_of(kind);
         assert!(seeds < SEEDS || count >= least, "too little happened: {count} times {kind:?}");
     }
 }
