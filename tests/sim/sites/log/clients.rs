@@ -80,7 +80,9 @@ impl Office {
         };
         let (status, body) = api.ended.run_until_cancelled(exchange).await?;
         let text = String::from_utf8_lossy(&body);
-        assert!(!status.is_client_error(), "{line}: {status} {text}");
+        // A new disk can get the first attempt back from the hub, but not the response to it.
+        let is_stored = text.contains(r#""code":"already_stored""#);
+        assert!(is_stored || !status.is_client_error(), "{line}: {status} {text}");
         status.is_success().then(|| serde_json::from_str(&text).expect("JSON"))
     }
 
