@@ -6,7 +6,7 @@
 //!
 //! - an acknowledgement that has not reached it;
 //! - an entry that its writer has forgotten in a rollback, unless the member has it;
-//! - the earlier data directories of a writer of which it has seen nothing;
+//! - a writer's data directories before the first one of which it has seen an entry;
 //! - the order of two entries with a rollback or a lost disk between them, if clocks were wrong.
 //!
 //! A claim of completeness may pass over an accepted loss, and over a write that a rollback has erased
@@ -338,14 +338,16 @@ impl Checker {
         let is_known =
             |it: usize| self.held(delivery.member, it).is_some_and(|it| it.since < delivery.asked);
         let directory = self.writes[entry].directory;
-        let knows_the_past =
-            log.iter().any(|it| self.writes[*it].directory < directory && is_known(*it));
+        let first_known =
+            log.iter().filter(|it| is_known(**it)).map(|it| self.writes[*it].directory).min();
         let mut is_exempt = false;
         for &earlier in log.iter().filter(|it| **it < entry) {
             let Write { key, undone, is_given, is_told_missing, .. } = &self.writes[earlier];
             if *is_given || *is_told_missing {
                 continue;
             }
+            let knows_the_past = first_known
+                .is_some_and(|it| it < directory && it <= self.writes[earlier].directory);
             let can_be_known = is_known(earlier) || (knows_the_past && undone.is_none());
             let is_due =
                 self.descends(entry, earlier) || (self.must_follow(entry, earlier) && can_be_known);
