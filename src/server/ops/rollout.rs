@@ -4,6 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -55,7 +56,7 @@ impl RolloutReader<'_> {
         caller.check_read_prefix(&prefix)?;
         ops.check_serving()?;
         let hub = ops.node.hub.as_ref().filter(|_| !with_keys);
-        let mut sites = hub.map_or_default(Hub::records);
+        let mut sites = sites_of(hub)?;
         sites.retain(|it| it.scope.prefixes().any(|own| covers(own, prefix.as_str())));
         let scope = Scope::Below(prefix.clone());
         let items = ops.store().count(scope.clone()).await?.min(KEYS_MAX) + sites.len();
@@ -102,7 +103,7 @@ impl RolloutReader<'_> {
     pub(crate) async fn followed_prefixes(self) -> Result<Vec<String>, Error> {
         self.caller.check_token()?;
         self.ops.check_serving()?;
-        let records = self.ops.node.hub.as_ref().map_or_default(Hub::records);
+        let records = sites_of(self.ops.node.hub.as_ref())?;
         let caller = self.caller.clone();
         let followers = self.ops.store().blocking(move |store| {
             let mut followers = BTreeMap::<String, usize>::new();
@@ -123,6 +124,10 @@ impl RolloutReader<'_> {
         prefixes.sort_by_key(|(_, sites)| Reverse(*sites));
         Ok(prefixes.into_iter().take(FOLLOWED_MAX).map(|(prefix, _)| prefix).collect())
     }
+}
+
+fn sites_of(hub: Option<&Hub>) -> Result<Vec<Arc<SiteRecord>>, Error> {
+    hub.map_or(Ok(Vec::new()), Hub::records).map_err(|error| explain(error, ""))
 }
 
 /// The site's private folder, and those that its followers use if they or their hub run 0.5.0.

@@ -274,6 +274,11 @@ fn a_few_fresh_seeds_keep_the_promises() {
 }
 
 #[test]
+fn a_hub_that_cannot_read_its_sites_does_not_take_them_for_absent() {
+    play(34_916_513_769_498);
+}
+
+#[test]
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
     let outcomes = many::play_seeds(3..3 + SEEDS, |seed| play(seed).counts);

@@ -158,7 +158,7 @@ impl Hub {
         let hub = self.clone();
         let find = move |_: &_| {
             let mut closed = Vec::new();
-            for site in hub.records() {
+            for site in hub.records()? {
                 closed.extend(hub.describe_closure(&site).map_err(WriteError::from)?.map(|_| site));
             }
             Ok(closed)

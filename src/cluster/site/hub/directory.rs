@@ -198,6 +198,12 @@ impl Directory {
         (changed_at == named.recorded_at && record != Some(&merged.site)).then_some(merged)
     }
 
+    /// Fails after a failed read, since an answer could then leave out a site.
+    pub(super) fn check_whole(&self) -> Result<&Self, SiteError> {
+        let error = || StorageError::Engine("the sites could not be read".to_owned());
+        if self.is_stale { Err(WriteError::from(error()).into()) } else { Ok(self) }
+    }
+
     /// The sites, in the order of their names.
     pub(super) fn records(&self) -> impl Iterator<Item = &Arc<SiteRecord>> {
         self.sites.values().map(|(site, _)| site)
@@ -294,7 +300,7 @@ impl Hub {
     ) -> Result<bool, SiteError> {
         Member::check_name(name).map_err(invalid)?;
         let _editing = self.0.editing.lock().await;
-        let dated = self.directory().merged(name).map(|(dated, _)| dated);
+        let dated = self.directory().check_whole()?.merged(name).map(|(dated, _)| dated);
         let old = dated.as_ref().map(|dated| dated.site.clone());
         let mut site = match (&old, change.is_new) {
             (Some(_), Some(true)) => return Err(SiteError::Exists),

@@ -4,6 +4,7 @@
 //! along with other changes of the site's status, so the other members ask for it when they need it.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -69,11 +70,15 @@ impl Hub {
         let question = Question { prefix: prefix.clone(), until: Some(until) };
         self.hurry(&question);
         self.ask_all(&question).await;
-        let mut sites = self.records();
-        sites.retain(|site| self.directory().writes_until(site, prefix).is_some());
-        let mut views = self.views(sites).await?;
+        let (sites, ends): (Vec<_>, Vec<_>) = {
+            let directory = self.directory();
+            let with_end = |site| Some((Arc::clone(site), directory.writes_until(site, prefix)?));
+            directory.check_whole()?.records().filter_map(with_end).unzip()
+        };
+        let views = self.views(sites).await?.into_iter().zip(ends);
         // A site that has lost the prefix goes on writing until it has heard of that.
-        views.retain(|it| it.complete_until <= self.directory().writes_until(&it.record, prefix));
+        let views = views.filter(|(view, end)| view.complete_until <= Some(*end));
+        let views: Vec<_> = views.map(|(view, _)| view).collect();
         // Only sessions between members pass on the dots that a site has claimed.
         let is_on_its_way = |view: &SiteView| {
             let is_awaited = self.site_table().entry(&view.record).deliveries.awaited.is_some();

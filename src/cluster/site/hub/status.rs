@@ -94,12 +94,15 @@ impl Hub {
     /// # Errors
     /// Fails on a storage error.
     pub async fn sites(&self) -> Result<Vec<SiteView>, SiteError> {
-        self.views(self.records()).await
+        self.views(self.records()?).await
     }
 
     /// The settings of all sites, in the order of their names. This reads nothing from disk.
-    pub fn records(&self) -> Vec<Arc<SiteRecord>> {
-        self.directory().records().cloned().collect()
+    ///
+    /// # Errors
+    /// Fails if they could not be read earlier.
+    pub fn records(&self) -> Result<Vec<Arc<SiteRecord>>, SiteError> {
+        Ok(self.directory().check_whole()?.records().cloned().collect())
     }
 
     /// Describes these sites.
@@ -117,7 +120,7 @@ impl Hub {
     /// Fails if there is no such site, or on a storage error.
     pub async fn site(&self, name: &str) -> Result<SiteView, SiteError> {
         let hub = self.clone();
-        let site = self.directory().get(name).cloned();
+        let site = self.directory().check_whole()?.get(name).cloned();
         self.store().blocking(move |_| hub.view(site.ok_or(SiteError::NotFound)?)).await
     }
 
@@ -198,7 +201,7 @@ impl Hub {
         let hub = self.clone();
         let find = move |_: &_| {
             let mut names = Vec::new();
-            for site in hub.records() {
+            for site in hub.records()? {
                 if hub.is_only_hub_of(&site).map_err(WriteError::from)? {
                     names.push(site.name.clone());
                 }

@@ -24,7 +24,7 @@ impl Admin {
 
     /// Admits all of these sites or, if one does not exist, none. Returns those that still wait.
     pub(crate) async fn admit_sites(&self, names: Vec<String>) -> Result<Admissions, Error> {
-        let records = self.serving_hub()?.records();
+        let records = self.serving_hub()?.records().map_err(|error| explain(error, ""))?;
         let by_name: BTreeMap<_, _> = records.iter().map(|site| (&site.name, site)).collect();
         let mut sites = BTreeMap::new();
         for name in &names {

@@ -155,7 +155,8 @@ fn version_of(site: &SiteRecord) -> Uuid {
 
 /// Leaves it to the change itself to say that there is no such site.
 fn check_version(hub: &Hub, name: &str, versions: &[Uuid]) -> Result<(), Error> {
-    let site = hub.records().into_iter().find(|site| site.name == name);
+    let sites = hub.records().map_err(|error| explain(error, name))?;
+    let site = sites.into_iter().find(|site| site.name == name);
     if site.is_none_or(|site| versions.contains(&version_of(&site))) {
         return Ok(());
     }

@@ -358,7 +358,10 @@ impl<'a> ConsulSessions<'a> {
             let site = info.session.progress.site.map(|id| NodeId::from_u128(id.as_u128()));
             site.and_then(|id| hub.record(SiteNumber::within(id)))
         } else {
-            hub.records().into_iter().find(|site| tag_of(site.id.as_bytes()) == id.as_fields().0)
+            hub.records()
+                .into_iter()
+                .flatten()
+                .find(|site| tag_of(site.id.as_bytes()) == id.as_fields().0)
         };
         site.is_none_or(|site| site.scope.writes(key))
     }

@@ -194,7 +194,10 @@ impl Checker {
             return require(is_acked, key, "an entry was deleted that nobody has acknowledged");
         };
         let (version, index) = (header.version, self.writes.len());
-        if *self.ids.entry((key.clone(), version.uuid)).or_insert(index) != index {
+        let first = *self.ids.entry((key.clone(), version.uuid)).or_insert(index);
+        if first != index {
+            // The write of a fast clock gets an earlier timestamp, with which it can lose a conflict.
+            self.writes[first].version = version.min(self.writes[first].version);
             return Ok(());
         }
         self.writes.push(Write {
