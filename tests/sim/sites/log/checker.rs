@@ -7,6 +7,7 @@
 //! - an acknowledgement that has not reached it;
 //! - an entry that its writer has forgotten in a rollback, unless the member has it;
 //! - a writer's data directories before the first one of which it has seen an entry;
+//! - a writer's first runs, if it has none of their entries and lacks the one that names them;
 //! - the order of two entries with a rollback or a lost disk between them, if clocks were wrong.
 //!
 //! A claim of completeness may pass over an accepted loss, and over a write that a rollback has erased
@@ -352,8 +353,14 @@ impl Checker {
             let knows_the_past = first_known
                 .is_some_and(|it| it < directory && it <= self.writes[earlier].directory);
             let can_be_known = is_known(earlier) || (knows_the_past && undone.is_none());
-            let is_due =
-                self.descends(entry, earlier) || (self.must_follow(entry, earlier) && can_be_known);
+            // Only the first entry of a run names the run before it.
+            let (_, run, _) = parse(key.as_str()).expect("an id");
+            let is_traceable = log
+                .iter()
+                .filter(|it| **it == entry || is_known(**it))
+                .any(|it| *it < earlier || self.writes[*it].key.as_str().contains(run));
+            let is_due = (self.descends(entry, earlier) && is_traceable)
+                || (self.must_follow(entry, earlier) && can_be_known);
             require(!is_due, key, "a gap was passed in silence")?;
             is_exempt = true;
         }
