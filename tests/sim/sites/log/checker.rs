@@ -11,7 +11,8 @@
 //! - the order of two entries with a rollback or a lost disk between them, if clocks were wrong.
 //!
 //! A claim of completeness may pass over an accepted loss, and over a write that a rollback has erased
-//! and that no member had at the claimed time.
+//! and that no member had at the claimed time. It may also pass over a write that a site made after a
+//! rollback, if the site has reported it as lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,6 +68,8 @@ struct Write {
     is_acked: bool,
     /// Whether its node has had it from a disk that was rolled back or damaged.
     is_restored: bool,
+    /// Whether its dot may lie below a floor from before a rollback.
+    follows_rollback: bool,
 }
 
 /// The last record of a key on a disk. It stays when the node drops the record.
@@ -82,6 +85,7 @@ struct Held {
 #[derive(Default)]
 struct Disk {
     directory: usize,
+    was_rolled_back: bool,
     held: BTreeMap<Key, Held>,
 }
 
@@ -99,6 +103,8 @@ pub struct Checker {
     logs: BTreeMap<String, Vec<usize>>,
     /// The entries that some member has deleted.
     deleted: BTreeSet<Key>,
+    /// The keys that have a lost-write report in the end.
+    reported: BTreeSet<Key>,
     /// Each writer's latest delivery that was not late: which request, and which entry.
     latest: BTreeMap<String, ((usize, usize), usize)>,
     counts: Counts,
@@ -106,7 +112,8 @@ pub struct Checker {
 
 impl Checker {
     pub fn new(members: usize, has_wrong_clocks: bool) -> Self {
-        let (disks, writes, ids, entries, logs, deleted, latest, counts) = Default::default();
+        let (disks, writes, ids, entries, logs, deleted, reported, latest, counts) =
+            Default::default();
         let now = 0;
         Self {
             members,
@@ -118,6 +125,7 @@ impl Checker {
             entries,
             logs,
             deleted,
+            reported,
             latest,
             counts,
         }
@@ -125,6 +133,11 @@ impl Checker {
 
     /// Judges a history that ends when all faults have healed and the log is drained.
     pub fn check(mut self, events: &[Event]) -> Result<Counts, Breach> {
+        for event in events {
+            if let Event::Reported(key) = event {
+                self.reported.insert(key.clone());
+            }
+        }
         for (now, event) in events.iter().enumerate() {
             self.now = now;
             let verdict = self.follow(event);
@@ -215,6 +228,7 @@ impl Checker {
             is_told_missing: false,
             is_acked: false,
             is_restored: false,
+            follows_rollback: self.disks.entry(slot).or_default().was_rolled_back,
         });
         let Some((writer, ..)) = parse(key.as_str()) else { return Ok(()) };
         require(self.entries.insert(key.clone(), index).is_none(), key, "an id has two values")?;
@@ -233,6 +247,7 @@ impl Checker {
     fn change_disk(&mut self, slot: usize, mishap: Mishap) {
         let (disk, made) = (self.disks.entry(slot).or_default(), self.writes.len());
         disk.held.clear();
+        disk.was_rolled_back = mishap != Mishap::Lost;
         if let Mishap::RolledBack { to } = mishap {
             let is_undone = |it: &&mut Write| {
                 (it.slot, it.directory) == (slot, disk.directory) && it.commit > to
@@ -402,7 +417,12 @@ impl Checker {
                 |it| self.has(it, index) && self.held(it, index).is_some_and(|it| it.at < until);
             let is_erased =
                 write.undone.is_some() && !(is_of_all && (0..self.members).any(had_arrived));
-            require(is_erased || write.is_written_off, &write.key, "complete was said too early")?;
+            let is_reported = write.follows_rollback && self.reported.contains(&write.key);
+            require(
+                is_erased || is_reported || write.is_written_off,
+                &write.key,
+                "complete was said too early",
+            )?;
             is_exempt = true;
         }
         self.count(if is_exempt {
