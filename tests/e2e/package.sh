@@ -78,7 +78,9 @@ on 'systemctl show --property StatusText kvs; stat -c "as %U" "/proc/$(systemctl
 on 'systemctl reload kvs && systemctl kill --signal KILL kvs' || fail "reload failed"
 eventually 'the node is ready' on 'kvs status --health ready'
 [[ $(on 'kvs get greeting') == hello ]] || fail "the node did not restart after being killed"
-printf 'installed as a service and restarted after a kill\n'
+on 'kvs put stage green && kvs cas stage blue --expect-value green && ! kvs cas stage red --expect-value green' \
+    >/dev/null 2>&1 || fail "a swap does not work"
+printf 'installed as a service, restarted after a kill, and served a swap\n'
 
 for command in 'get greeting' 'put greeting mine'; do
     said=$(as_nobody "! kvs $command" 2>&1) || fail "nobody could run: kvs $command"
