@@ -395,6 +395,9 @@ asyncio.run(main())
 def test_python_acknowledges_however_a_consumer_ends(name, project_for, nodes):
     n1, _ = nodes
     prefix = f"python/{next(NUMBERS)}"
+    if "complete" in PYTHON_PROGRAMS[name]:
+        terms = ["site", "add", prefix.replace("/", "-"), "--write", prefix]
+        n1.cluster.kvs("--url", n1.url, "--token", n1.cluster.admin, *terms)
     source = f"import asyncio, threading, kvs_client\nPREFIX = {prefix!r}{PYTHON_PROGRAMS[name]}"
     variables = {**ENVIRONMENT, "KVS_URL": n1.url, "KVS_TOKEN": n1.cluster.admin}
     command = [project_for("python").home / "venv/bin/python", "-c", source]

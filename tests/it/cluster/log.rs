@@ -145,6 +145,7 @@ async fn the_rust_client_gets_an_entry_until_it_is_acknowledged() {
     let first = db.append("a", "1").await.unwrap().unwrap();
     let outcome = db.txn(&Txn::new().then(Operation::append("a/", "2"))).await.unwrap();
     let [OperationResult::Append(second)] = &outcome.results[..] else { panic!("{outcome:?}") };
+    site::add(&node, "shop", &["--write", "a"]);
     assert!(db.complete("a", None, Duration::ZERO).await.unwrap().complete);
 
     let mut log = db.consume("a").unwrap();
