@@ -145,7 +145,8 @@ impl Checker {
         }
         for &entry in self.entries.values() {
             let Write { key, slot, is_given, .. } = &self.writes[entry];
-            let has_survived = self.has_reached_a_member(entry) || self.has(*slot, entry);
+            let is_kept = self.has(*slot, entry) && !self.is_only_reported(entry);
+            let has_survived = self.has_reached_a_member(entry) || is_kept;
             require(*is_given || !has_survived, key, "an entry was never delivered")?;
             *self
                 .counts
@@ -284,6 +285,11 @@ impl Checker {
         self.held(slot, write).is_some_and(|held| held.write.is_none_or(is_newer))
     }
 
+    /// Whether a floor from before a rollback may have turned this write into a lost-write report.
+    fn is_only_reported(&self, write: usize) -> bool {
+        self.writes[write].follows_rollback && self.reported.contains(&self.writes[write].key)
+    }
+
     fn has_reached_a_member(&self, write: usize) -> bool {
         (0..self.members).any(|member| self.has(member, write))
     }
@@ -417,7 +423,7 @@ impl Checker {
                 |it| self.has(it, index) && self.held(it, index).is_some_and(|it| it.at < until);
             let is_erased =
                 write.undone.is_some() && !(is_of_all && (0..self.members).any(had_arrived));
-            let is_reported = write.follows_rollback && self.reported.contains(&write.key);
+            let is_reported = self.is_only_reported(index);
             require(
                 is_erased || is_reported || write.is_written_off,
                 &write.key,
