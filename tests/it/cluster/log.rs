@@ -271,6 +271,8 @@ async fn a_rekey_on_the_same_directory_raises_nothing() {
 async fn a_shop_that_has_lost_its_prefix_counts_until_nothing_waits_there() {
     let hub = Testbed::clustered().node("n1", &[]).await;
     let (shop, link) = shop_of(&hub, "shop", &[]).await;
+    // Without any writer, the prefix would count as mistyped.
+    site::add(&hub, "next", &["--write", "sales/next"]);
     completes(&hub);
     link.set_open(false);
     site::away(&shop).await;
