@@ -37,7 +37,10 @@ const scroller = new ResizeObserver(() => {
   scrollTo(0, scrolledTo);
 });
 history.scrollRestoration = 'manual';
-addEventListener('scrollend', () => history.replaceState({ scrolledTo: Math.floor(scrollY) }, ''));
+addEventListener('scrollend', () => {
+  // A scroll can end just after a click on a link, and must not mark the new place as visited.
+  if (!isNewVisit()) history.replaceState({ scrolledTo: Math.floor(scrollY) }, '');
+});
 
 /** Marks the place as visited, and scrolls to where the user left it, once the view is that long. */
 export function arrive() {
