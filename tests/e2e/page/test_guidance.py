@@ -19,12 +19,16 @@ def test_back_and_reload_return_to_the_same_place(page, node):
     expect(rows).to_have_count(100)
     link = page.get_by_role("table").get_by_role("link", name="090")
     link.scroll_into_view_if_needed()
-    eventually("the scrolling has ended", lambda: page.evaluate("history.state.scrolledTo") > 0)
+    is_saved = "history.state.scrolledTo === Math.floor(scrollY)"
+    eventually("the scrolling has ended", lambda: page.evaluate(is_saved))
     link.click()
     expect(value(page)).to_have_text("90")
     search.fill("24")
     click(page, "app/124", "link")
+    expect(value(page)).to_have_text("124")
     click(page, "Hex", "link")
+    # The page adds the filter to the URL as it follows a link, which an earlier reload would miss.
+    expect(value(page)).to_contain_text("31 32 34")
     page.reload()
     expect(search).to_have_value("24")
     expect(value(page)).to_contain_text("31 32 34")
