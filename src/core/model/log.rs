@@ -160,13 +160,14 @@ impl Cursor {
         let mut gaps = Vec::new();
         // A disk that was rolled back names an earlier end than the true one.
         let end = id.follows.filter(|end| self.through(end.run) <= end.number);
-        if !self.0.contains_key(&id.place.run) {
-            for (run, progress) in self.0.iter_mut().filter(|(_, it)| !it.is_closed) {
-                progress.is_closed = true;
-                if end.is_none_or(|end| end.run != *run) {
-                    let first = Place { run: *run, number: progress.through + 1 };
-                    gaps.push(Gap { first, count: None });
-                }
+        let is_new = !self.0.contains_key(&id.place.run);
+        // An older run can also become open later, for example through another member's cursor.
+        let is_over = |run: u64, it: &Progress| !it.is_closed && (is_new || run < id.place.run);
+        for (run, progress) in self.0.iter_mut().filter(|(run, it)| is_over(**run, it)) {
+            progress.is_closed = true;
+            if end.is_none_or(|end| end.run != *run) {
+                let first = Place { run: *run, number: progress.through + 1 };
+                gaps.push(Gap { first, count: None });
             }
         }
         if let Some(end) = end {
@@ -267,6 +268,16 @@ mod tests {
         let after_lost_run = notice(&[a1, id(3, 1, Some((2, 7)))]);
         assert_eq!(after_lost_run, (false, vec![(1, 2, None), (2, 1, Some(7))]));
         assert_eq!(notice(&[a1, id(2, 3, None)]), (false, vec![(1, 2, None), (2, 1, Some(2))]));
+    }
+
+    #[test]
+    fn the_unknown_end_of_a_run_is_named_once_although_the_next_run_began_on_another_member() {
+        let (mut ours, mut theirs) = (Cursor::default(), Cursor::default());
+        ours.advance(&id(1, 1, None), Timestamp::ZERO);
+        theirs.advance(&id(2, 1, None), Timestamp::ZERO);
+        ours.merge(&theirs);
+        let gaps = [2, 3].map(|number| ours.advance(&id(2, number, None), Timestamp::ZERO).gaps);
+        assert_eq!(gaps, [vec![Gap { first: Place { run: 1, number: 2 }, count: None }], vec![]]);
     }
 
     #[test]

@@ -146,7 +146,7 @@ impl Ops {
             // Any client that may write a public folder could hide a failure with a later status.
             let mut latest = reports_in(store, public, id, &scope)?;
             latest.extend(reports_in(store, private, id, &scope)?);
-            Ok::<_, StorageError>((latest, store.site().has_lost_data()))
+            Ok::<_, StorageError>((latest, store.site().has_lost_data()?))
         });
         let (latest, has_lost_data) = read.await?;
         let mut faults = Vec::from_iter(has_lost_data.then_some(SiteFault::DataLost));

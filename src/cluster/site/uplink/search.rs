@@ -229,8 +229,11 @@ impl<'a> Search<'a> {
             if message == HubMessage::Identify {
                 let directory = DataDirectory {
                     created_at: site.store().identity().joined_at,
-                    has_lost_data: site.store().blocking(|it| it.site().has_lost_data()).await,
-                    has_been_served: site.store().blocking(|it| it.site().has_been_served()).await,
+                    has_lost_data: site.store().blocking(|it| it.site().has_lost_data()).await?,
+                    has_been_served: site
+                        .store()
+                        .blocking(|it| it.site().has_been_served())
+                        .await?,
                 };
                 hello_at = site.clock().instant();
                 send(&mut stream, &directory).await?;

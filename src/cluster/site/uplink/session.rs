@@ -163,7 +163,7 @@ impl Session<'_> {
     /// Tells the hub about the site's writes, unless it knows already.
     async fn describe_outbox(&mut self, is_final: bool) -> Result<(), LinkError> {
         let store = self.connection.site.store();
-        let has_lost_data = store.blocking(|it| it.site().has_lost_data()).await;
+        let has_lost_data = store.blocking(|it| it.site().has_lost_data()).await?;
         let outbox = OutboxState { unsent: store.site().unsent(), has_lost_data, is_final };
         let is_news = self.described.replace(outbox) != Some(outbox);
         if is_news && self.connection.welcome.protocol >= DELIVERIES_PROTOCOL {

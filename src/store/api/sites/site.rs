@@ -85,8 +85,12 @@ impl SiteSide<'_> {
         let scope = Arc::new(terms.scope.clone());
         let store = self.store.run(None, move |batch| {
             let old: Grant = batch.overlay.meta(meta::GRANT)?.unwrap_or_default();
-            if batch.overlay.meta(meta::DATA_LOST)? == Some(None::<Timestamp>) {
-                batch.overlay.put_meta(meta::DATA_LOST, &Some(terms.changed_at));
+            // The terms alone would not do, since this hub may lack the acceptance of an earlier loss.
+            let shown_at = batch.now.max(terms.changed_at);
+            let loss = batch.overlay.meta::<Option<Timestamp>>(meta::DATA_LOST)?;
+            // A later time is from a clock that was fast.
+            if loss.is_some_and(|at| at.is_none_or(|at| at > shown_at)) {
+                batch.overlay.put_meta(meta::DATA_LOST, &Some(shown_at));
             }
             let served = terms.scope.within(&old.served);
             let new = Grant { join, terms, served };
@@ -123,9 +127,11 @@ impl SiteSide<'_> {
     }
 
     /// Whether a hub has given this data directory terms for any join string. May block.
-    pub fn has_been_served(self) -> bool {
-        let found = self.store.shared.engine.get(Family::Meta, meta::GRANT.as_bytes());
-        found.is_ok_and(|found| found.is_some())
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub fn has_been_served(self) -> Result<bool, StorageError> {
+        Ok(self.store.shared.engine.get(Family::Meta, meta::GRANT.as_bytes())?.is_some())
     }
 
     /// Notes that this data directory replaces one that may have had unsent writes.
@@ -138,9 +144,11 @@ impl SiteSide<'_> {
 
     /// Whether a repair or a new disk has lost records, and no operator has accepted that yet. May
     /// block.
-    pub fn has_lost_data(self) -> bool {
-        let found = self.store.shared.engine.get(Family::Meta, meta::DATA_LOST.as_bytes());
-        found.is_ok_and(|found| found.is_some())
+    ///
+    /// # Errors
+    /// Fails on a storage error.
+    pub fn has_lost_data(self) -> Result<bool, StorageError> {
+        Ok(self.store.shared.engine.get(Family::Meta, meta::DATA_LOST.as_bytes())?.is_some())
     }
 
     /// Forgets a loss of data that the members could know of before they gave the terms of this date.
@@ -149,8 +157,8 @@ impl SiteSide<'_> {
     /// Fails on shutdown or a storage error.
     pub async fn accept_loss(self, terms_changed_at: Timestamp) -> Result<(), WriteError> {
         let job = self.store.run(None, move |batch| {
-            let shown_under = batch.overlay.meta::<Option<Timestamp>>(meta::DATA_LOST)?.flatten();
-            if shown_under.is_some_and(|at| at < terms_changed_at) {
+            let shown_at = batch.overlay.meta::<Option<Timestamp>>(meta::DATA_LOST)?.flatten();
+            if shown_at.is_some_and(|at| at < terms_changed_at) {
                 batch.overlay.delete(Family::Meta, meta::DATA_LOST.as_bytes());
             }
             Ok(())
