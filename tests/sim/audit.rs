@@ -8,8 +8,7 @@
 //!   enough, or a tombstone that beats it was dropped. It never returns to that disk, or to a node
 //!   that has completed a session with it. Since all nodes converge, a write or delete can be lost
 //!   only if every disk that saw it is lost.
-//! - No write reaches a node after that node has dropped a dead record that beats it, unless room
-//!   was short, a disk was lost, or the writer was not in the member list.
+//! - No write reaches a node after that node has dropped a dead record that beats it.
 //! - A write records what it replaced and is newer than everything its node has received. A swap
 //!   succeeds if and only if its expectation is met.
 //! - Transactions (`txns`) are atomic on their node, even across a crash. They read from a single
@@ -27,7 +26,8 @@
 //!   stay wrong for `tombstones_kept`. A restamped write is no later than when it was made, and a
 //!   lifetime moves only if a fast clock set it.
 //!
-//! The auditor does not check that old request ids are eventually forgotten.
+//! Every exception is an [`Exemption`](kvs_exemptions::Exemption). The auditor does not check that
+//! old request ids are eventually forgotten.
 
 mod answers;
 pub mod asked;
@@ -67,9 +67,8 @@ pub struct Rules {
     pub tombstones_kept: Duration,
     /// Whether the size limit can evict dead records sooner.
     pub is_short_of_room: bool,
-    /// The nodes below this slot know each other throughout, so none may drop a dead record
-    /// while another still has an older write to deliver.
-    pub never_forgotten: usize,
+    /// Whether a member may drop out of another's list.
+    pub forgets_members: bool,
     pub history_depth: u32,
 }
 
@@ -102,26 +101,6 @@ pub struct Tally {
     pub restamped: u64,
     /// Earlier revisions that were checked.
     pub revisions: u64,
-}
-
-impl Tally {
-    pub fn and(&self, other: &Self) -> Self {
-        Self {
-            acked: self.acked + other.acked,
-            txns: self.txns + other.txns,
-            swapped: self.swapped + other.swapped,
-            repeated: self.repeated + other.repeated,
-            resolved: self.resolved + other.resolved,
-            mismatched: self.mismatched + other.mismatched,
-            already_stored: self.already_stored + other.already_stored,
-            foreseen: self.foreseen + other.foreseen,
-            expired: self.expired + other.expired,
-            dropped: self.dropped + other.dropped,
-            let_go: self.let_go + other.let_go,
-            restamped: self.restamped + other.restamped,
-            revisions: self.revisions + other.revisions,
-        }
-    }
 }
 
 /// Identifies a record. The dot alone is not enough, because restamping preserves it. Two copies

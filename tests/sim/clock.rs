@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use kvs_core::model::Timestamp;
+use kvs_core::model::{Header, Timestamp};
 use kvs_runtime::clock::Source;
 use rand::Rng;
 use rand::rngs::StdRng;
@@ -18,6 +18,11 @@ const LATEST_US: u64 = 7_258_118_400_000_000;
 /// Returns whether a node would trust this clock reading.
 pub fn is_plausible(now: Timestamp) -> bool {
     kvs_runtime::clock::EARLIEST <= now && now.micros() <= LATEST_US
+}
+
+/// Whether a value had expired by the time of an `earlier` write, which only a slow clock can cause.
+pub fn had_expired_before(value: &Header, earlier: &Header) -> bool {
+    value.expires_at.is_some_and(|end| end < earlier.version.timestamp)
 }
 
 pub struct SimClock {

@@ -13,13 +13,13 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvs_core::model::causality::Causality;
 use kvs_core::model::{Content, Dot, Header, Key, SiteNumber, SiteScope, Timestamp, Version};
+use kvs_exemptions::{Exemption, judge};
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::disk::{Commit, Journal};
-use boundaries::{Boundaries, Boundary};
+use boundaries::{BOUNDARIES, Boundaries};
 
 /// A site's write or transaction is ordered if its values have at most this size in all.
 const SMALL_BYTES_MAX: u64 = 16 << 10;
@@ -31,7 +31,7 @@ pub struct Checks {
     pub atomic: u64,
     /// Small writes that a hub had to have.
     pub ordered: u64,
-    pub exempt: BTreeMap<Boundary, u64>,
+    pub exempt: BTreeMap<Exemption, u64>,
 }
 
 impl Checks {
@@ -65,7 +65,9 @@ struct Write {
     /// The least version that counts as this write or a later one. Correcting a clock lowers it.
     floor: Version,
     /// Set once a node may lack it. That node can pass its state on to any other.
-    excuse: Option<Boundary>,
+    excuse: Option<Exemption>,
+    /// Whether a member has lost it with its disk. Its sites then remove it without any delete.
+    is_lost: bool,
 }
 
 /// A record on a disk.
@@ -113,6 +115,8 @@ struct Questions {
     /// The units that it has made, by their uuids.
     made: BTreeMap<Uuid, usize>,
     units: BTreeSet<usize>,
+    /// The writes that it has stored, even if it has then overwritten them.
+    stored: Vec<usize>,
     /// The live values that it has removed.
     removed: Vec<(usize, Version)>,
 }
@@ -164,9 +168,9 @@ impl Consistency {
         for unit in questions.units {
             if let Some(shown) = self.shown(slot, unit) {
                 self.check_whole(slot, shown, now)?;
-                self.check_prefix(slot, shown, now)?;
             }
         }
+        questions.stored.into_iter().try_for_each(|it| self.check_prefix(slot, it, now))?;
         questions.removed.into_iter().try_for_each(|it| self.check_removal(slot, it, now))
     }
 
@@ -197,9 +201,11 @@ impl Consistency {
         let write = new.map(|new| self.identify(commit, key, old.as_ref(), new, questions));
         if let Some(Held { header: old, write: replaced, .. }) = old {
             let is_successor = write.is_some_and(|it| it == known || write == replaced);
+            let is_lost = replaced.is_some_and(|it| self.writes[it].is_lost);
             match new {
                 Some(new) if new.version >= old.version => {}
                 Some(new) if is_successor => self.lower(key, &old, new.version),
+                _ if old.is_live(commit.now) && self.is_site(slot) && is_lost => {}
                 _ if old.is_live(commit.now) => questions.removed.push((key, old.version)),
                 _ => self.fates[key].dropped = self.fates[key].dropped.max(Some(old.version)),
             }
@@ -207,6 +213,7 @@ impl Consistency {
                 self.note_beaten(slot, key, old.version);
             }
         }
+        questions.stored.extend(write);
         let fate = &mut self.fates[key];
         let dropped_before = fate.dropped;
         fate.held[slot] = new.map(|new| Held { header: new.clone(), write, dropped_before });
@@ -241,7 +248,7 @@ impl Consistency {
             self.units[unit].writes.push(write);
             self.fates[key].writes.insert((new.version, write));
             let (header, floor) = (new.clone(), new.version);
-            self.writes.push(Write { key, unit, header, floor, excuse: None });
+            self.writes.push(Write { key, unit, header, floor, excuse: None, is_lost: false });
         }
         write
     }
@@ -293,19 +300,15 @@ impl Consistency {
 
     /// Whether the node shows a key as it was before this write.
     fn lacks(&self, slot: usize, write: usize, now: Timestamp) -> bool {
-        let Write { key, header, floor, .. } = &self.writes[write];
+        let Write { key, floor, .. } = &self.writes[write];
         let (fate, floor) = (&self.fates[*key], Some(*floor));
         let held = fate.held[slot].as_ref();
         if held.map(|held| held.header.version) >= floor || !self.may_read(slot, *key) {
             return false;
         }
-        let Some(older) = held.filter(|held| held.header.is_live(now)) else {
-            let has_ended = |write: usize| !self.writes[write].header.is_live(now);
-            return fate.dropped < floor && !fate.writes_from(floor).any(has_ended);
-        };
-        // Once a dead record is dropped, a value that it would have beaten is the newest again.
-        let is_concurrent = header.causality(&older.header) != Causality::Descends;
-        floor > if is_concurrent { fate.dropped } else { older.dropped_before }
+        let has_ended = |write: usize| !self.writes[write].header.is_live(now);
+        held.is_some_and(|held| held.header.is_live(now))
+            || (fate.dropped < floor && !fate.writes_from(floor).any(has_ended))
     }
 
     /// Checks that a node which has the write `shown` has the `needed` ones.
@@ -315,7 +318,7 @@ impl Consistency {
         shown: usize,
         needed: &[usize],
         now: Timestamp,
-        promise: &str,
+        promise: &'static str,
     ) -> Result<(), Breach> {
         let mut exempt = None;
         for &write in needed {
@@ -326,7 +329,8 @@ impl Consistency {
                 }
             }
         }
-        if let Some(boundary) = exempt {
+        let exemptions = BOUNDARIES.map(|boundary| (boundary, exempt == Some(boundary)));
+        if let Ok(Some(boundary)) = judge(promise, exempt.is_none(), exemptions) {
             *self.checks.exempt.entry(boundary).or_default() += 1;
         }
         Ok(())

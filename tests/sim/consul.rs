@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::lock;
 use crate::faults::Action;
+use crate::many::Counts;
 use crate::node::Api;
 use crate::plan::{DAY, Event, Noise, Plan, pick};
 use crate::world::{World, in_virtual_time};
@@ -30,15 +31,16 @@ use checker::{History, Lock};
 use client::Client;
 use workload::Actor;
 
-const SEEDS: u64 = 12;
 const SECOND: Duration = Duration::from_secs(1);
 const STEP: Duration = Duration::from_millis(50);
 /// How long abandoned locks may stay. A key that reaches a node late waits for its routine sweep,
 /// which comes every ten minutes.
 const CLEANUP: Duration = Duration::from_secs(720);
 
-/// How often each thing of interest has happened.
-type Counts = BTreeMap<&'static str, u64>;
+/// If the number of nodes is even, the last one does not vote.
+fn voters_among(nodes: usize) -> usize {
+    if nodes.is_multiple_of(2) { nodes - 1 } else { nodes }
+}
 
 struct Cluster {
     world: World,
@@ -48,14 +50,12 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the nodes. If their number is even, the last one does not vote.
     async fn start(plan: Plan) -> Self {
         let nodes = plan.nodes;
         let mut world = World::new(plan);
         (0..nodes).for_each(|slot| world.start(slot));
         world.agree().await;
-        let voters = if nodes.is_multiple_of(2) { nodes - 1 } else { nodes };
-        let names: Vec<_> = (0..voters).map(|slot| format!("n{slot}")).collect();
+        let names: Vec<_> = (0..voters_among(nodes)).map(|slot| format!("n{slot}")).collect();
         let quorum = world.up().next().expect("all are up").quorum.clone();
         quorum.init(&names, false, || async { Ok(()) }).await.expect("all are up");
         let mut cluster = Self { world, apis: Arc::default(), history: Arc::default() };
@@ -179,6 +179,19 @@ fn draw_plan(seed: u64, rng: &mut StdRng, has_many_wrong_clocks: bool) -> Plan {
     plan
 }
 
+/// Whether the clocks of most voters jump by a minute or more. Each jump back is undone by one ahead.
+fn most_clocks_jump(plan: &Plan) -> bool {
+    let jumps = |slot: &usize| {
+        plan.events.iter().any(|(_, event)| match *event {
+            Event::ClockStep { at, by_us } => at == *slot && by_us.abs() >= 60_000_000,
+            Event::DaysPass => true,
+            _ => false,
+        })
+    };
+    let voters = voters_among(plan.nodes);
+    (0..voters).filter(jumps).count() > voters / 2
+}
+
 /// Returns what happened, and a hash of all traffic.
 fn play(seed: u64) -> (Counts, String) {
     in_virtual_time(seed, async {
@@ -186,7 +199,7 @@ fn play(seed: u64) -> (Counts, String) {
         let has_many_wrong_clocks = rng.random_bool(0.25);
         let plan = draw_plan(seed, &mut rng, has_many_wrong_clocks);
         let mut cluster = Cluster::start(plan.clone()).await;
-        cluster.history.lock().expect("one thread").may_cut_delays = has_many_wrong_clocks;
+        cluster.history.lock().expect("one thread").may_cut_delays = most_clocks_jump(&plan);
         cluster.world.network().set_noise(Noise::draw(&mut rng));
         for (at, event) in plan.events {
             cluster.world.plan_after(at, Action::Begin(event));
@@ -219,31 +232,22 @@ fn a_few_fresh_seeds_keep_the_promises() {
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
-    let outcomes = many::play_seeds(2..SEEDS, |seed| play(seed).0);
-    let mut counts = Counts::new();
-    for (kind, count) in outcomes.iter().flatten() {
-        *counts.entry(kind).or_default() += count;
-    }
-    println!("{counts:?}");
-    let seeds = outcomes.len() as u64;
-    for (kind, least) in [
-        ("grants", 10 * seeds),
-        ("refusals", 20 * seeds),
-        ("renewals", 20 * seeds),
-        ("reads", 20 * seeds),
-        ("errors", 5 * seeds),
-        ("stalls", 5 * seeds),
-        ("takeovers after a release", seeds),
-        ("takeovers after a destroy", seeds),
-        ("takeovers after an expiry", seeds / 2),
-        ("isolated", seeds / 8),
-        ("killed", seeds / 8),
-        ("paused", seeds / 8),
-        ("clock step", seeds / 8),
-    ] {
-        let count = counts.get(kind).copied().unwrap_or_default();
-        assert!(seeds < SEEDS || count >= least, "too little happened: {count} times {kind:?}");
-    }
+    let wanted = [
+        ("grants", 10.0),
+        ("refusals", 20.0),
+        ("renewals", 20.0),
+        ("reads", 20.0),
+        ("errors", 5.0),
+        ("stalls", 5.0),
+        ("takeovers after a release", 1.0),
+        ("takeovers after a destroy", 1.0),
+        ("takeovers after an expiry", 0.5),
+        ("isolated", 0.1),
+        ("killed", 0.1),
+        ("paused", 0.1),
+        ("clock step", 0.1),
+    ];
+    many::survey(2..12, |seed| play(seed).0, &wanted);
 }
 
 #[test]

@@ -6,8 +6,8 @@
 //! violation. Replay a seed with `KVS_SIM_SEED=N cargo test --test sim one_seed`, and add
 //! regression tests to `regressions`.
 //!
-//! - `KVS_SIM_SEEDS` (60, or fewer for strong keys, sites and Consul): number of seeds to run
-//! - `KVS_SIM_MINUTES`: run for this long instead
+//! - `KVS_SIM_SEEDS` (10 to 60): the least number of seeds to run
+//! - `KVS_SIM_MINUTES` (0): go on until each thread has used this much CPU time
 //! - `KVS_SIM_FIRST` (0; `tests/long.sh` draws one): first seed
 //! - `KVS_SIM_THREADS` (all cores): number of parallel runs
 //! - `KVS_SIM_FAILURES` (1): stop after this many violations
@@ -33,6 +33,8 @@ mod panics;
 mod plan;
 mod regressions;
 mod sites;
+#[path = "../support/skip.rs"]
+mod skip;
 mod strong;
 mod timeline;
 mod topology;
@@ -40,9 +42,6 @@ mod world;
 
 use plan::Plan;
 use world::run;
-
-/// The default for `KVS_SIM_SEEDS`.
-const SEEDS: u64 = 60;
 
 /// Reads a number from the environment. Panics on a typo instead of using the default.
 fn number(name: &str) -> Option<u64> {
@@ -74,7 +73,27 @@ fn a_few_fresh_seeds_violate_no_promise() {
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_violate_no_promise() {
-    many::summarize(&many::play_seeds(3..SEEDS, |seed| run(Plan::draw(seed))));
+    let wanted = [
+        ("acknowledged requests", 100.0),
+        ("swaps", 10.0),
+        ("transactions", 10.0),
+        ("transactions checked", 20.0),
+        ("foreseen results", 5.0),
+        ("repeated responses", 1.0),
+        ("mismatched retries", 1.0),
+        ("retries that were already stored", 0.01),
+        ("expired values", 1.0),
+        ("dropped records", 1.0),
+        ("values let go", 0.01),
+        ("restamps", 0.01),
+        ("revisions", 10.0),
+        ("watched changes", 1.0),
+        ("initial syncs", 0.05),
+        ("runs with a lost merge", 0.1),
+        ("runs with lost packets", 0.25),
+        ("runs with duplicate packets", 0.25),
+    ];
+    many::survey(3..60, |seed| run(Plan::draw(seed)).counts(), &wanted);
 }
 
 #[test]

@@ -1,48 +1,52 @@
-//! Runs many seeds in parallel and summarises their coverage.
+//! Runs many seeds in parallel, and checks that they have reached enough cases.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::ops::Range;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use crate::audit::Tally;
+use kvs_exemptions::Tally;
+use rustix::time::{ClockId, clock_gettime};
+
 use crate::number;
-use crate::world::Outcome;
-
-/// Coverage checks are unreliable with fewer seeds than this.
-const SEEDS_ENOUGH: usize = 50;
+use crate::skip::skip;
 
 /// How often a long run reports its progress.
 const TELL_EVERY: u64 = 500;
 
-/// Plays consecutive seeds and returns their outcomes. The environment may choose other `seeds`.
+/// How often each thing of interest has happened.
+pub type Counts<Kind = &'static str> = BTreeMap<Kind, u64>;
+
+/// Plays consecutive seeds, and returns their outcomes and the exemptions that their checkers have
+/// used. The environment may choose other `seeds`.
 ///
 /// # Panics
 /// If a run finds a violation.
-pub fn play_seeds<T: Send>(seeds: Range<u64>, play: fn(u64) -> T) -> Vec<T> {
+pub fn play_seeds<T: Send>(seeds: Range<u64>, play: fn(u64) -> T) -> (Vec<T>, Tally) {
     let first = number("KVS_SIM_FIRST").unwrap_or(seeds.start);
-    let (next, began) = (AtomicU64::new(first), Instant::now());
-    let (outcomes, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
-    let is_over = |played| match number("KVS_SIM_MINUTES") {
-        Some(minutes) => began.elapsed() >= Duration::from_secs(minutes * 60),
-        None => played >= number("KVS_SIM_SEEDS").unwrap_or(seeds.end - seeds.start),
-    };
+    let count = number("KVS_SIM_SEEDS").unwrap_or(seeds.end - seeds.start);
+    let seconds = 60 * number("KVS_SIM_MINUTES").unwrap_or_default();
     let failures_max = number("KVS_SIM_FAILURES").unwrap_or(1);
-    let has_failed = || failed.lock().expect("not poisoned").len() as u64 >= failures_max;
+    let (next, began) = (AtomicU64::new(0), Instant::now());
+    let (outcomes, failed) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let tally = Mutex::new(Tally::default());
     let run_seeds = || {
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if is_over(seed - first) || has_failed() {
+        while (failed.lock().expect("not poisoned").len() as u64) < failures_max {
+            // By CPU time, a busy machine searches as far as an idle one.
+            let has_time = clock_gettime(ClockId::ThreadCPUTime).tv_sec.unsigned_abs() < seconds;
+            let take = |played| (has_time || played < count).then_some(played + 1);
+            let Ok(played) = next.try_update(Ordering::Relaxed, Ordering::Relaxed, take) else {
                 return;
-            }
-            match std::panic::catch_unwind(|| play(seed)) {
+            };
+            match std::panic::catch_unwind(|| play(first + played)) {
                 Ok(outcome) => outcomes.lock().expect("not poisoned").push(outcome),
-                Err(_) => failed.lock().expect("not poisoned").push(seed),
+                Err(_) => failed.lock().expect("not poisoned").push(first + played),
             }
-            if (seed + 1 - first).is_multiple_of(TELL_EVERY) {
-                println!("{} seeds in {:?}", seed + 1 - first, began.elapsed());
+            tally.lock().expect("not poisoned").add(Tally::take());
+            if (played + 1).is_multiple_of(TELL_EVERY) {
+                println!("{} seeds in {:?}", played + 1, began.elapsed());
             }
         }
     };
@@ -52,13 +56,38 @@ pub fn play_seeds<T: Send>(seeds: Range<u64>, play: fn(u64) -> T) -> Vec<T> {
             scope.spawn(run_seeds);
         }
     });
-    let (outcomes, failed) = (outcomes.into_inner(), failed.into_inner());
-    let (outcomes, failed) = (outcomes.expect("not poisoned"), failed.expect("not poisoned"));
-    let seeds = outcomes.len() + failed.len();
+    let (seeds, tally) = (next.into_inner(), tally.into_inner().expect("not poisoned"));
+    let failed = failed.into_inner().expect("not poisoned");
     assert!(seeds > 0, "without a seed the test proves nothing");
     println!("{seeds} seeds from {first}");
     assert!(failed.is_empty(), "these seeds violate a promise: {failed:?}");
-    outcomes
+    (outcomes.into_inner().expect("not poisoned"), tally)
+}
+
+/// Like [`play_seeds`], but also requires that no exemption hides much, and that each kind of event
+/// in `wanted` has happened that often for each seed, on average.
+///
+/// Neither can be judged from fewer than the usual `seeds`. Such a run reports a skip, which makes it
+/// incomplete in a release.
+pub fn survey<Kind: ToString + Send>(
+    seeds: Range<u64>,
+    play: fn(u64) -> Counts<Kind>,
+    wanted: &[(&str, f64)],
+) {
+    let (outcomes, tally) = play_seeds(seeds.clone(), play);
+    let mut counts = Counts::new();
+    for (kind, count) in outcomes.iter().flatten() {
+        *counts.entry(kind.to_string()).or_default() += count;
+    }
+    println!("{counts:?}");
+    let (played, usual) = (outcomes.len(), seeds.count());
+    if played < usual {
+        return skip(&format!("the check of coverage needs {usual} seeds, but got {played}"));
+    }
+    let average = |kind: &str| counts.get(kind).copied().unwrap_or_default() as f64 / played as f64;
+    let rare: Vec<_> = wanted.iter().filter(|(kind, least)| average(kind) < *least).collect();
+    tally.report();
+    assert!(rare.is_empty(), "too little happened to prove anything: {rare:?}");
 }
 
 /// Plays `KVS_SIM_SEED`, or else each of the `usual` seeds, twice. Prints the outcome, which has to
@@ -80,72 +109,4 @@ pub fn replay<T: PartialEq + Debug>(usual: &[u64], play: fn(u64) -> T) {
             println!("SKIPPED: the replay, because RUSTFLAGS lacks `--cfg tokio_unstable`");
         }
     }
-}
-
-/// Prints what happened in the runs.
-///
-/// # Panics
-/// If that is too little.
-pub fn summarize(outcomes: &[Outcome]) {
-    println!("{}", summary(outcomes));
-    assert!(
-        outcomes.len() < SEEDS_ENOUGH || shows_enough(outcomes),
-        "too little happened to prove anything"
-    );
-}
-
-fn sum(outcomes: &[Outcome], count: impl Fn(&Outcome) -> u64) -> u64 {
-    outcomes.iter().map(count).sum()
-}
-
-fn faults(outcomes: &[Outcome]) -> BTreeMap<&'static str, u64> {
-    let mut faults = BTreeMap::new();
-    for (kind, count) in outcomes.iter().flat_map(|outcome| &outcome.faults) {
-        *faults.entry(*kind).or_default() += count;
-    }
-    faults
-}
-
-fn audited(outcomes: &[Outcome]) -> Tally {
-    outcomes.iter().fold(Tally::default(), |all, outcome| all.and(&outcome.audited))
-}
-
-fn summary(outcomes: &[Outcome]) -> String {
-    let slowest = outcomes.iter().map(|o| o.agreed_after).max().unwrap_or_default();
-    format!(
-        "{:?}, {} writes lost a merge, {} packets lost, {} in full queues, {} twice, \
-         {} connections broken, {} ends of a wait for data judged, {} changes watched, \
-         {} transactions checked on other nodes, {} exempt, \
-         all agreed within {slowest:?}; {:?}",
-        audited(outcomes),
-        sum(outcomes, |o| o.lost_merges),
-        sum(outcomes, |o| o.network.lost),
-        sum(outcomes, |o| o.network.overflowed),
-        sum(outcomes, |o| o.network.duplicated),
-        sum(outcomes, |o| o.network.broken),
-        sum(outcomes, |o| o.waits_ended),
-        sum(outcomes, |o| o.watched),
-        sum(outcomes, |o| o.checks.atomic),
-        sum(outcomes, |o| o.checks.exempted()),
-        faults(outcomes),
-    )
-}
-
-/// Checks that the runs exercised every kind of fault and enough requests to be meaningful.
-fn shows_enough(outcomes: &[Outcome]) -> bool {
-    let seeds = outcomes.len() as u64;
-    let network = sum(outcomes, |o| o.network.lost.min(1) + o.network.duplicated.min(1));
-    let merges = sum(outcomes, |o| o.lost_merges.min(1));
-    let kinds = faults(outcomes).len();
-    let waits = sum(outcomes, |o| o.waits_ended);
-    let all = audited(outcomes);
-    let much = [all.acked / 100, all.swapped / 10, all.txns / 10, all.foreseen / 5, all.repeated];
-    let some = [all.mismatched, all.expired, all.dropped, all.revisions / 10];
-    let is_enough = much.iter().chain(&some).all(|count| *count > seeds);
-    let lasting = waits > seeds / 20
-        && all.let_go.min(all.restamped).min(all.already_stored) > 0
-        && sum(outcomes, |o| o.watched) > seeds;
-    let whole = sum(outcomes, |o| o.checks.atomic);
-    let is_strict = whole > 20 * seeds && whole > 20 * sum(outcomes, |o| o.checks.exempted());
-    is_enough && is_strict && lasting && network > seeds / 2 && merges > 5 && kinds >= 24
 }

@@ -23,12 +23,12 @@ mod scripts;
 mod thief;
 mod transactions;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
+use crate::many::Counts;
 use crate::plan::{DAY, Load, Noise, Plan, pick};
 use crate::topology::{Ingress, Location, Rate};
 use crate::world::in_virtual_time;
@@ -36,9 +36,6 @@ use crate::{many, regressions};
 use fleet::Fleet;
 
 const SECOND: Duration = Duration::from_secs(1);
-
-/// How often each thing of interest has happened.
-type Counts = BTreeMap<&'static str, u64>;
 
 /// The founders are the members. After them come the sites, a spare machine and the thief.
 fn draw_plan(seed: u64, rng: &mut StdRng) -> Plan {
@@ -102,7 +99,6 @@ fn play(seed: u64) -> (Counts, String) {
         counts.extend([
             ("transactions checked", checks.atomic),
             ("places in a queue checked", checks.ordered),
-            ("checks exempt", checks.exempted()),
         ]);
         (counts, fleet.network().trace())
     })
@@ -116,34 +112,29 @@ fn a_few_fresh_seeds_keep_the_promises() {
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
-    let mut counts = Counts::new();
-    let outcomes = many::play_seeds(40..74, |seed| {
+    let wanted = [
+        ("writes taken from sites", 10.0),
+        ("reports read on members", 1.0),
+        ("dead records dropped on sites", 1.0),
+        ("changes of hub", 0.5),
+        ("changes of scope", 0.5),
+        ("writes of the thief", 0.1),
+        ("scopes widened for waiting writes", 0.05),
+        ("floors", 0.1),
+        ("moments at the cap", 0.1),
+        ("restamps", 0.05),
+        ("replaced disks", 0.1),
+        ("transactions checked", 5.0),
+        ("places in a queue checked", 5.0),
+    ];
+    let play_all = |seed| {
         if seed % 4 == 0 {
             health::play(seed);
             lifetimes::play(seed);
         }
         play(seed).0
-    });
-    for (kind, count) in outcomes.iter().flatten() {
-        *counts.entry(kind).or_default() += count;
-    }
-    println!("{counts:?}");
-    let seeds = outcomes.len() as u64;
-    let has = |kind, least| counts.get(kind).is_some_and(|count| *count > least);
-    let is_enough = has("writes taken from sites", 10 * seeds)
-        && has("reports read on members", seeds)
-        && has("dead records dropped on sites", seeds)
-        && has("changes of hub", seeds / 2)
-        && has("changes of scope", seeds / 2)
-        && has("writes of the thief", seeds / 10)
-        && has("scopes widened for waiting writes", seeds / 20)
-        && has("floors", seeds / 10)
-        && has("moments at the cap", seeds / 10)
-        && has("restamps", seeds / 20)
-        && has("replaced disks", seeds / 10)
-        && has("transactions checked", 5 * counts["checks exempt"].max(seeds))
-        && has("places in a queue checked", 5 * counts["checks exempt"].max(seeds));
-    assert!(seeds < 34 || is_enough, "too little happened to prove anything");
+    };
+    many::survey(40..74, play_all, &wanted);
 }
 
 #[test]

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use kvs_core::model::{Content, Header, Key};
 use kvs_core::proto::quorum::Voter;
+use kvs_exemptions::{Exemption, judge};
 use kvs_runtime::clock::Clock;
 use kvs_store::QuorumView;
 use kvs_store::repair::repair;
@@ -30,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::client::lock;
 use crate::faults::Action;
-use crate::many;
+use crate::many::{self, Counts};
 use crate::node::Up;
 use crate::plan::{Event, Plan, pick};
 use crate::topology::Location;
@@ -40,9 +41,6 @@ use clients::{Book, Client};
 const STEP: Duration = Duration::from_millis(20);
 /// How long the quorum may take to work again. A node claims its vote at most once a minute.
 const HEAL: Duration = Duration::from_secs(240);
-
-/// How often each thing of interest has happened.
-type Counts = BTreeMap<&'static str, u64>;
 
 struct Run {
     world: World,
@@ -154,11 +152,20 @@ impl Run {
         slots.shuffle(&mut self.rng);
         slots.sort_by_key(|slot| !(with_founder && *slot == self.founder));
         slots.truncate(*pick(&mut self.rng, &[1, 2, 3, 3, 3, 3, 3, 4, 5, 5]));
-        if slots.len() == 1 {
-            // A single voter's clock is the only one.
-            self.book().may_expire_early = true;
+        if let [slot] = slots[..] {
+            self.note_sole_voter(slot);
         }
         slots.iter().map(|slot| format!("n{slot}")).collect()
+    }
+
+    /// A single voter's clock is the only one.
+    fn note_sole_voter(&self, slot: usize) {
+        let Plan { skews, events, .. } = &self.world.plan;
+        let steps =
+            |(_, event): &(_, Event)| matches!(event, Event::ClockStep { at, .. } if *at == slot);
+        if skews[slot] != 0 || events.iter().any(steps) {
+            self.book().early_expiry.get_or_insert(Exemption::SoleVoterClock);
+        }
     }
 
     fn violated(&self, key: Option<&Key>, what: &str) -> ! {
@@ -172,7 +179,7 @@ impl Run {
     async fn trouble(&mut self) {
         let World { start, plan, .. } = &self.world;
         let (start, plan) = (*start, plan.clone());
-        self.book().may_expire_early |= !self.is_timely;
+        self.book().early_expiry = (!self.is_timely).then_some(Exemption::SharedClockError);
         (0..plan.founders).for_each(|slot| self.world.start(slot));
         for (at, event) in plan.events {
             self.world.plan_at(start + at, Action::Begin(event));
@@ -222,8 +229,8 @@ impl Run {
             return;
         }
         let names = self.draw_voters(self.world.plan.founders, true);
-        // The founder is the only voter for a moment, and so its clock is the only one.
-        self.book().may_expire_early |= self.world.plan.skews[self.founder] != 0;
+        // The founder is the only voter for a moment.
+        self.note_sole_voter(self.founder);
         let up = self.world.nodes[self.founder].up.as_mut().expect("it is up");
         let (quorum, stop, founding) =
             (up.quorum.clone(), up.no_more.clone(), self.founding.clone());
@@ -362,27 +369,28 @@ impl Run {
                 Err(error) => self.violated(Some(&key), &format!("cannot read {key}: {error}")),
             };
         }
-        let differs = |world: &World| {
-            values.iter().find_map(|(key, value)| {
-                let copies = world.up().map(|up| up.store.record_now(key).expect("a good disk"));
-                let copies = copies.map(|record| record.map(|record| record.header));
-                let copies = copies.map(|it| it.filter(|it| it.content != Content::Tombstone));
-                let copies: Vec<_> = copies.collect();
-                // A reader with a slow clock may still have seen a value that expires.
-                let may_expire = value.as_ref().is_some_and(|it| it.expires_at.is_some());
-                let is_equal = copies.iter().all(|it| it == value || (may_expire && it.is_none()));
-                let is_known_gap = copies.iter().all(Option::is_none)
-                    && value.as_ref().is_some_and(|it| is_lost_to_orphan(world, key, it));
-                (!is_equal && !is_known_gap)
-                    .then(|| (key.clone(), format!("{key} is {value:?}, not {copies:?}")))
-            })
+        let copies_of = |world: &World, key: &Key| -> Vec<_> {
+            let copies = world.up().map(|up| up.store.record_now(key).expect("a good disk"));
+            let copies = copies.map(|record| record.map(|record| record.header));
+            copies.map(|it| it.filter(|it| it.content != Content::Tombstone)).collect()
         };
         let deadline = Instant::now() + HEAL;
-        while let Some((key, what)) = differs(&self.world) {
-            if Instant::now() > deadline {
-                self.violated(Some(&key), &format!("a copy stays wrong: {what}"));
+        for (key, value) in values {
+            // A reader with a slow clock may still have seen a value that expires.
+            let may_expire = value.as_ref().is_some_and(|it| it.expires_at.is_some());
+            let is_right = |it: &Option<Header>| *it == value || (may_expire && it.is_none());
+            let mut copies = copies_of(&self.world, &key);
+            while !copies.iter().all(is_right) && Instant::now() < deadline {
+                sleep(50 * STEP).await;
+                copies = copies_of(&self.world, &key);
             }
-            sleep(50 * STEP).await;
+            let is_hidden = copies.iter().all(Option::is_none)
+                && value.as_ref().is_some_and(|it| is_lost_to_orphan(&self.world, &key, it));
+            let exemptions = [(Exemption::OldVoters, is_hidden)];
+            if let Err(what) = judge("a copy stays wrong", copies.iter().all(is_right), exemptions)
+            {
+                self.violated(Some(&key), &format!("{what}: {key} is {value:?}, not {copies:?}"));
+            }
         }
         self.world.check_panics();
         self.world.up().for_each(|up| up.store.check_invariants(up.is_settled()));
@@ -404,29 +412,24 @@ fn a_few_fresh_seeds_are_linearizable() {
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_are_linearizable() {
-    let mut counts = Counts::new();
-    let outcomes = many::play_seeds(6..40, |seed| {
+    let wanted = [
+        ("writes", 20.0),
+        ("rejections", 5.0),
+        ("lists", 1.0),
+        ("transactions", 1.0),
+        ("forwarded batches", 1.0),
+        ("distance", 0.05),
+        ("recoveries", 0.05),
+        ("writes in doubt", 0.1),
+        ("changes of voters", 0.1),
+    ];
+    let play_all = |seed| {
         if seed % 4 == 0 {
             lists::play(seed);
         }
         play(seed).0
-    });
-    for (kind, count) in outcomes.iter().flatten() {
-        *counts.entry(kind).or_default() += count;
-    }
-    println!("{counts:?}");
-    let seeds = outcomes.len() as u64;
-    let has = |kind, least| counts.get(kind).is_some_and(|count| *count > least);
-    let is_enough = has("writes", 20 * seeds)
-        && has("rejections", 5 * seeds)
-        && has("lists", seeds)
-        && has("transactions", seeds)
-        && has("forwarded batches", seeds)
-        && has("distance", seeds / 20)
-        && has("recoveries", seeds / 20)
-        && has("writes in doubt", seeds / 10)
-        && has("changes of voters", seeds / 10);
-    assert!(seeds < 34 || is_enough, "too little happened to prove anything");
+    };
+    many::survey(6..40, play_all, &wanted);
 }
 
 #[test]

@@ -25,6 +25,7 @@ use crate::clock::SimClock;
 use crate::consistency::Checks;
 use crate::disk::{Disk, Host, Journal};
 use crate::faults::Action;
+use crate::many::Counts;
 use crate::mirror::Mirror;
 use crate::network::{Network, Tally};
 use crate::node::{BOOTSTRAP_WAIT, Common, Node, Source, Up};
@@ -66,12 +67,40 @@ pub struct Outcome {
     pub network: Tally,
     /// How many times each kind of fault took place, and the features of the topology.
     pub faults: BTreeMap<&'static str, u64>,
-    /// How long the nodes took to agree after the faults.
-    pub agreed_after: Duration,
     /// Number of initial syncs that were verified.
     pub waits_ended: u64,
     /// Number of events that watchers received.
     pub watched: u64,
+}
+
+impl Outcome {
+    pub fn counts(self) -> Counts {
+        let Self { audited, network, mut faults, .. } = self;
+        faults.extend([
+            ("acknowledged requests", audited.acked),
+            ("swaps", audited.swapped),
+            ("transactions", audited.txns),
+            ("transactions checked", self.checks.atomic),
+            ("foreseen results", audited.foreseen),
+            ("repeated responses", audited.repeated),
+            ("outcomes learned from a retry", audited.resolved),
+            ("mismatched retries", audited.mismatched),
+            ("retries that were already stored", audited.already_stored),
+            ("expired values", audited.expired),
+            ("dropped records", audited.dropped),
+            ("values let go", audited.let_go),
+            ("restamps", audited.restamped),
+            ("revisions", audited.revisions),
+            ("watched changes", self.watched),
+            ("initial syncs", self.waits_ended),
+            ("runs with a lost merge", self.lost_merges.min(1)),
+            ("runs with lost packets", network.lost.min(1)),
+            ("runs with duplicate packets", network.duplicated.min(1)),
+            ("packets in full queues", network.overflowed),
+            ("broken connections", network.broken),
+        ]);
+        faults
+    }
 }
 
 pub struct World {
@@ -166,7 +195,7 @@ impl World {
             remembers: plan.idempotency_bytes_max > 1 << 20,
             tombstones_kept: plan.tombstones_kept,
             is_short_of_room: plan.dead_bytes_max <= 1 << 20,
-            never_forgotten: if plan.forgets_members() { 0 } else { plan.founders },
+            forgets_members: plan.forgets_members(),
             history_depth: plan.history_depth,
         };
         let common = Common {
@@ -243,17 +272,7 @@ impl World {
         let watched = self.nodes.iter().filter_map(|node| node.mirror.as_ref());
         let watched = watched.map(Mirror::changes).sum();
         let checks = audit.consistency.checks.clone();
-        Outcome {
-            trace,
-            audited,
-            checks,
-            lost_merges,
-            network,
-            faults,
-            agreed_after,
-            waits_ended,
-            watched,
-        }
+        Outcome { trace, audited, checks, lost_merges, network, faults, waits_ended, watched }
     }
 
     /// Runs the faults and clients for the plan's duration.

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use kvs_core::model::{Timestamp, Version};
+use kvs_exemptions::{Exemption, Tally, judge};
 use uuid::Uuid;
 
 use super::clients::{Asked, Event, Told};
@@ -244,26 +245,22 @@ impl Audit {
     pub fn check_end(&mut self, held: &BTreeMap<String, Held>) {
         for key in self.keys() {
             let acknowledged = self.writes.iter().filter(|w| w.key == key && w.node.is_some());
-            let sure = acknowledged.filter(|w| !w.may_be_lost);
-            let greatest = sure.max_by_key(|w| w.version).map(|w| (w.version, w.node, w.from));
-            match held.get(&key) {
-                Some((version, made)) => {
-                    self.check_written(&key, *version, made.as_ref(), "all at the end");
-                    assert!(
-                        greatest.is_none_or(|(greatest, ..)| Some(*version) >= greatest),
-                        "seed {}: {key} holds {version:?} at the end, lost was {greatest:?}",
-                        self.seed,
-                    );
-                }
-                None => {
-                    assert!(
-                        greatest.is_none(),
-                        "seed {}: {key} holds nothing at the end, lost was {greatest:?}",
-                        self.seed
-                    );
-                }
+            let end = held.get(&key).map(|(version, _)| *version);
+            for write in acknowledged {
+                let exemptions = [(Exemption::UnreplicatedWrite, write.may_be_lost)];
+                assert!(
+                    judge("an acknowledged write is lost", write.version <= end, exemptions)
+                        .is_ok(),
+                    "seed {}: {key} holds {end:?} at the end, lost was {:?}",
+                    self.seed,
+                    (write.version, write.node, write.from),
+                );
+            }
+            if let Some((version, made)) = held.get(&key) {
+                self.check_written(&key, *version, made.as_ref(), "all at the end");
             }
         }
+        Tally::take().report();
     }
 }
 

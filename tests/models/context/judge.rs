@@ -1,5 +1,7 @@
 //! The promises that must hold once everything has healed.
 
+use kvs_exemptions::{self as exemptions, Exemption};
+
 use crate::Setting;
 use crate::clocks::DRIFT;
 use crate::world::{Content, KEYS, World, has};
@@ -8,10 +10,9 @@ pub type Verdict = Result<(), &'static str>;
 
 pub fn judge(world: &World) -> Verdict {
     (0..KEYS).try_for_each(|key| judge_key(world, key))?;
-    if world.has_gone_back && world.setting != Setting::Disks {
-        return Err("a node has shown a write that it knew to be gone");
-    }
-    Ok(())
+    let breach = "a node has shown a write that it knew to be gone";
+    let lost_disk = [(Exemption::LostDelete, world.setting == Setting::Disks)];
+    exemptions::judge(breach, !world.has_gone_back, lost_disk).map(drop)
 }
 
 fn judge_key(world: &World, key: usize) -> Verdict {
@@ -25,31 +26,31 @@ fn judge_key(world: &World, key: usize) -> Verdict {
     let soon = world.time + DRIFT;
     if let Some(greatest) = last.clone().max_by_key(|it| it.version())
         && greatest.is_live(soon)
-        && !has(world.destroyed, greatest.dot)
-        && left != Some(greatest)
     {
-        return Err("the greatest write is lost");
-    }
-    if world.setting == Setting::Disks {
-        return Ok(());
+        let destroyed = [(Exemption::UnreplicatedWrite, has(world.destroyed, greatest.dot))];
+        exemptions::judge("the greatest write is lost", left == Some(greatest), destroyed)?;
     }
 
-    if left.is_some_and(|it| it.content != Content::Tombstone && has(replaced, it.dot)) {
-        return Err("a replaced or deleted value is back");
-    }
+    let has_lost_disks = world.setting == Setting::Disks;
+    let is_back = left.is_some_and(|it| it.content != Content::Tombstone && has(replaced, it.dot));
+    let lost_disk = [(Exemption::LostDelete, has_lost_disks)];
+    exemptions::judge("a replaced or deleted value is back", !is_back, lost_disk)?;
     // Clocks that are wrong together keep their timestamps, and may take a losing value for
     // expired.
     let may_share_error = world.setting == Setting::ManyClocks;
-    let mut losers = last.filter(|it| left != Some(*it) && !has(world.reported, it.dot));
-    if losers.any(|it| it.is_live(if may_share_error { i64::MAX } else { soon })) {
-        return Err("a write is lost in silence");
+    for write in last.filter(|it| it.is_live(soon)) {
+        let is_safe = left == Some(write) || has(world.reported, write.dot);
+        let reasons = [
+            (Exemption::LostReport, has_lost_disks),
+            (Exemption::ExpiredByWrongClock, may_share_error && !write.is_live(i64::MAX)),
+        ];
+        exemptions::judge("a write is lost in silence", is_safe, reasons)?;
     }
-    if let Some(left) = left
-        && !may_share_error
-        && !has(world.undatable, left.dot)
-        && left.timestamp > world.writes[left.dot].made_at + 2 * DRIFT
-    {
-        return Err("a write keeps a date that beats later writes");
-    }
-    Ok(())
+    let Some(left) = left else { return Ok(()) };
+    let is_timely = left.timestamp <= world.writes[left.dot].made_at + 2 * DRIFT;
+    let reasons = [
+        (Exemption::RestartWithFastClock, has(world.undatable, left.dot)),
+        (Exemption::SharedClockError, may_share_error),
+    ];
+    exemptions::judge("a write keeps a date that beats later writes", is_timely, reasons).map(drop)
 }

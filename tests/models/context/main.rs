@@ -17,6 +17,8 @@ mod judge;
 mod schedule;
 mod world;
 
+use kvs_exemptions::Tally;
+
 use world::World;
 
 /// A rule that is dropped must cause a fault within this many schedules.
@@ -103,6 +105,7 @@ fn the_rules_keep_the_promises() {
         assert_eq!(find_fault(setting, None, first..first + runs), None);
         println!("{setting:?}: {runs} schedules from {first}");
     }
+    Tally::take().report();
 }
 
 #[test]

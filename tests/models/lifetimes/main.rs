@@ -8,8 +8,7 @@
 //! - `KVS_SIM_SEEDS` (20000): the number of schedules that must pass
 //! - `KVS_SIM_FIRST` (0): the seed of the first
 
-use std::collections::BTreeMap;
-
+use kvs_exemptions::{Exemption, Tally, judge};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
@@ -64,8 +63,7 @@ enum Rule {
     Doubt,
 }
 
-/// A fault, or else the documented exception that the schedule has met, if any.
-type Verdict = Result<Option<&'static str>, &'static str>;
+type Verdict = Result<(), &'static str>;
 
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "independent facts about a value")]
@@ -88,6 +86,7 @@ struct Value {
     /// It was written by a time that was wrong, although nothing showed that.
     is_misdated_unseen: bool,
     has_expired: bool,
+    exemption: Option<Exemption>,
     /// A start has taken more than the downtime from it, which a site cannot tell. Or it was
     /// misdated, and a step that is too small for a report has shortened it.
     is_cut_unseen: bool,
@@ -123,7 +122,6 @@ struct World {
     was_ever_wrong: bool,
     /// The machine has been paused or set wrong since the last contact with a hub.
     is_disturbed: bool,
-    exception: Option<&'static str>,
 }
 
 impl World {
@@ -224,7 +222,7 @@ impl World {
             value.is_reported |= step > DRIFT && reports;
             value.is_cut_unseen |= value.is_misdated_unseen && (1..=DRIFT).contains(&step);
             if step < -DRIFT && value.set_at <= to + DRIFT && value.end > value.true_end + DRIFT {
-                self.exception = Some("a fast clock's time had passed before it was corrected");
+                value.exemption = Some(Exemption::SetBack);
                 (value.left, value.has_expired) = (value.left - step, false);
             }
         }
@@ -264,9 +262,10 @@ impl World {
         self.correct(to);
         let is_set_back = from - to > HOUR || from > self.truth + DRIFT;
         if is_set_back && self.certain <= to && to < self.truth {
-            self.exception = Some("a clock that was set back is still wrong");
             for value in &mut self.values {
-                value.has_expired = false;
+                if std::mem::take(&mut value.has_expired) && value.end > to {
+                    value.exemption = Some(Exemption::SetBack);
+                }
                 value.left += from.min(self.truth) - to;
             }
         }
@@ -310,10 +309,10 @@ impl World {
             let is_live_in_office = !value.is_sent || value.end > self.truth;
             if !(is_live && is_live_in_office) && self.truth < value.true_end && !value.is_reported
             {
-                self.exception = Some(if value.is_cut_unseen {
-                    "the clock was set while the site was stopped, or only a little"
+                value.exemption = Some(if value.is_cut_unseen {
+                    Exemption::SetWhileStopped
                 } else if self.is_disturbed && value.end > self.truth {
-                    "a clock that was set ahead hides a value"
+                    Exemption::SetAhead
                 } else {
                     return Err("a value has ended early, unreported");
                 });
@@ -334,7 +333,7 @@ impl World {
                 if !value.follows_short_stop {
                     return Err("a value is reported, although all clocks were right");
                 }
-                self.exception = Some("a short stop looks like a clock that has stood still");
+                value.exemption = Some(Exemption::FalseReport);
             }
         }
         Ok(())
@@ -370,7 +369,14 @@ fn play(dropped: Option<Rule>, seed: u64) -> Verdict {
         world.judge_values()?;
         world.judge_tokens()?;
     }
-    Ok(world.exception)
+    for value in &world.values {
+        judge(
+            "a value has the wrong lifetime",
+            value.exemption.is_none(),
+            value.exemption.map(|it| (it, true)),
+        )?;
+    }
+    Ok(())
 }
 
 fn number(name: &str) -> Option<u64> {
@@ -381,15 +387,11 @@ fn number(name: &str) -> Option<u64> {
 fn the_rules_keep_the_promise() {
     let first = number("KVS_SIM_FIRST").unwrap_or_default();
     let runs = number("KVS_SIM_SEEDS").unwrap_or(20_000);
-    let mut exceptions = BTreeMap::<_, u64>::new();
     for seed in first..first + runs {
-        match play(None, seed) {
-            Ok(None) => {}
-            Ok(Some(exception)) => *exceptions.entry(exception).or_default() += 1,
-            Err(fault) => panic!("{fault} with seed {seed}"),
-        }
+        assert_eq!(play(None, seed), Ok(()), "seed {seed}");
     }
-    println!("{runs} schedules from {first}, with the exceptions {exceptions:?}");
+    println!("{runs} schedules from {first}");
+    Tally::take().report();
 }
 
 #[test]

@@ -1,12 +1,12 @@
 //! The promises that must hold once everything has healed, and their exact exceptions.
 
+use kvs_exemptions::{self as exemptions, Exemption, Verdict};
+
 use crate::Setting::{All, Away, Behind, Cloned, NoClock, Outages, Scopes, Thief, Withdrawn};
 use crate::world::{CAP, KEYS, MEMBERS, Record, SCOPES, THIEF, VAN, World};
 
 /// A set of indexes into [`Ledger::writes`].
 pub type Writes = u64;
-/// A fault, or else the documented exception that the schedule has met, if any.
-pub type Verdict = Result<Option<&'static str>, &'static str>;
 
 pub fn one(id: usize) -> Writes {
     1 << id
@@ -83,58 +83,50 @@ fn judge_key(world: &World, key: usize) -> Verdict {
     if left.is_some_and(is_forged) {
         return Err("a site wrote outside its scope");
     }
-    if ledger.given_up[key] {
-        return Ok(Some("a write was given up, and what it had replaced may stay"));
-    }
     let writes = ledger.writes.iter().filter(|it| it.key == key && !is_forged(it.record));
     let live =
         |record: Option<Record>| record.filter(|it| !it.is_tombstone).map_or(0, |it| one(it.id));
-    let mut exception = None;
+    let given_up = (Exemption::AbandonedWrite, ledger.given_up[key]);
 
     // Deleted stays deleted, as long as one member that knew of it has kept its disk.
     let replaced = writes.clone().fold(0, |all, it| all | it.saw);
     let is_calm = matches!(setting, Scopes | Thief | Behind | Withdrawn);
-    if live(left) & world.nodes[0].gone & !ledger.renumbered != 0
-        || is_calm && live(left) & replaced != 0
-    {
-        return Err("a replaced or deleted value is back");
-    }
+    let is_gone = live(left) & world.nodes[0].gone != 0;
+    let is_back = is_gone || (is_calm || setting == Away) && live(left) & replaced != 0;
+    let reasons = [
+        given_up,
+        (Exemption::ClonedSite, is_gone && !is_calm && live(left) & ledger.renumbered != 0),
+        (Exemption::OverwrittenOnSite, !is_gone && setting == Away),
+    ];
+    let mut exception =
+        exemptions::judge("a replaced or deleted value is back", !is_back, reasons)?;
     let greatest = writes.clone().map(|it| it.record).max_by_key(|it| it.version());
     if setting == Outages && live(left) & !live(greatest) != 0 {
         return Err("an older write has undone a delete");
     }
-    if live(left) & !live(greatest) & world.nodes[0].gone != 0 {
-        exception = Some("a renumbered write is back");
-    } else if setting == Away && live(left) & replaced != 0 {
-        exception = Some("a value that only a site had replaced is back");
-    }
 
     // A floor can cover a write that neither the site nor any listed member has.
-    let lost = live(greatest) & !live(left) & !ledger.destroyed;
-    if lost != 0 {
-        let is_reported = lost & ledger.reported != 0;
-        exception = Some(match setting {
-            Away if lost & ledger.out_of_sight == 0 => return Err("the greatest write is lost"),
-            Away | NoClock | Cloned | All if is_reported => "a floor covered a write, reported",
-            All if lost & ledger.consumed & !ledger.out_of_sight != 0 => {
-                "a floor covered a write, and its site took it for deleted"
-            }
-            All => "a floor covered a write that its site no longer had, not reported",
-            _ => return Err("the greatest write is lost"),
-        });
-    }
+    let lost = live(greatest) & !live(left);
+    let is_reported = lost & ledger.reported != 0;
+    let reasons = [
+        given_up,
+        (Exemption::UnsentWrite, lost & ledger.destroyed != 0),
+        (Exemption::AbsentHub, setting == Away && lost & ledger.out_of_sight != 0 && is_reported),
+        (Exemption::ForgottenStart, setting == NoClock && is_reported),
+        (Exemption::ClonedSite, setting == Cloned && is_reported || setting == All),
+    ];
+    exception = exception.or(exemptions::judge("the greatest write is lost", lost == 0, reasons)?);
 
-    let explained = replaced | live(left) | ledger.reported | ledger.consumed;
-    if (is_calm || setting == Away)
-        && writes.clone().any(|it| live(Some(it.record)) & !explained != 0)
-    {
-        return Err("a write is lost in silence");
+    let explained = replaced | live(left) | ledger.reported;
+    for write in writes.map(|it| live(Some(it.record))).filter(|_| is_calm || setting == Away) {
+        let reasons = [given_up, (Exemption::UnheldTombstone, write & ledger.consumed != 0)];
+        exemptions::judge("a write is lost in silence", write & !explained == 0, reasons)?;
     }
-    if setting == Behind && ledger.vanished[key] {
-        if !ledger.claimed_early[key] {
-            return Err("a key that nobody deleted has vanished");
-        }
-        exception = Some("a key was absent until its new value arrived");
+    if setting == Behind {
+        let (breach, is_early) =
+            ("a key that nobody deleted has vanished", ledger.claimed_early[key]);
+        let reasons = [(Exemption::EarlyClaim, is_early)];
+        exception = exception.or(exemptions::judge(breach, !ledger.vanished[key], reasons)?);
     }
     Ok(exception)
 }

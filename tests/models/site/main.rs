@@ -17,7 +17,7 @@ mod judge;
 mod schedule;
 mod world;
 
-use std::collections::BTreeMap;
+use kvs_exemptions::Tally;
 
 use Setting::*;
 
@@ -138,16 +138,14 @@ fn the_rules_keep_the_promises() {
         Scopes, Thief, Behind, Away, DiskLoss, Restore, SetBack, NoClock, Disks, Cloned, Withdrawn,
         Outages, All,
     ] {
-        let mut exceptions = BTreeMap::<_, u64>::new();
         for seed in first..first + runs {
-            match schedule::play(setting, None, seed) {
-                Ok(None) => {}
-                Ok(Some(exception)) => *exceptions.entry(exception).or_default() += 1,
-                Err(fault) => panic!("{fault} with {setting:?} and seed {seed}"),
+            if let Err(fault) = schedule::play(setting, None, seed) {
+                panic!("{fault} with {setting:?} and seed {seed}");
             }
         }
-        println!("{setting:?}: {runs} schedules from {first}, with the exceptions {exceptions:?}");
+        println!("{setting:?}: {runs} schedules from {first}");
     }
+    Tally::take().report();
 }
 
 #[test]

@@ -1,11 +1,12 @@
 //! Decides what happens next, at random or by a script.
 
+use kvs_exemptions::Verdict;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use crate::Setting::*;
 use crate::context::dot;
-use crate::judge::{Ledger, Verdict, Write, judge};
+use crate::judge::{Ledger, Write, judge};
 use crate::world::*;
 use crate::{Rule, Setting};
 
@@ -188,6 +189,10 @@ fn heal_and_judge(mut world: World) -> Verdict {
     judge(&world)
 }
 
+fn heal_without_exemption(world: World) -> Verdict {
+    heal_and_judge(world)?.map_or(Ok(None), |_| Err("an exemption is needed"))
+}
+
 const STATUS: usize = 1;
 const ORDER: usize = 2;
 
@@ -248,7 +253,7 @@ pub fn old_image(dropped: Option<Rule>) -> Verdict {
     world.write(VAN, ORDER, false);
     visit(&mut world, VAN, 0, true);
     world.write(VAN, STATUS, false);
-    heal_and_judge(world)?.map_or(Ok(None), Err)
+    heal_without_exemption(world)
 }
 
 /// A site without a clock starts several times while offline, and must lose nothing.
@@ -264,7 +269,7 @@ pub fn offline_starts(dropped: Option<Rule>) -> Verdict {
             return Err("an order does not arrive");
         }
     }
-    heal_and_judge(world)?.map_or(Ok(None), Err)
+    heal_without_exemption(world)
 }
 
 /// A copy that has been noticed starts and connects while the original has an unsent write.
@@ -275,7 +280,7 @@ pub fn copied_card(dropped: Option<Rule>) -> Verdict {
     world.write(VAN, ORDER, false);
     [VAN, CLONE].into_iter().for_each(|site| world.restart(site));
     visit(&mut world, CLONE, 0, true);
-    heal_and_judge(world)?.map_or(Ok(None), Err)
+    heal_without_exemption(world)
 }
 
 /// A copy claims a floor at one hub, which covers a write that another hub then acknowledges. An

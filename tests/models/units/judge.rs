@@ -1,6 +1,7 @@
 //! The promises, and their exact exceptions.
 
-use crate::Boundary;
+use kvs_exemptions::Exemption;
+
 use crate::world::{Content, Dot, KEYS, MEMBERS, NODES, Set, World, each, has, one, reads};
 
 pub type Verdict = Result<(), &'static str>;
@@ -37,7 +38,7 @@ impl World {
         self.ledger.by_key[self.writes[dot].key] & !(one(dot) - 1)
     }
 
-    fn exempt(&self, boundary: Boundary, dots: Set) -> Set {
+    fn exempt(&self, boundary: Exemption, dots: Set) -> Set {
         if self.denied == Some(boundary) { 0 } else { dots }
     }
 
@@ -45,17 +46,18 @@ impl World {
     fn lacks(&self, n: usize, dot: Dot) -> bool {
         let is_excused = match self.current(n, dot) {
             Some(held) if held >= dot => return false,
-            Some(held) => has(self.exempt(Boundary::Revived, self.ledger.revived[n]), held),
+            Some(held) => has(self.exempt(Exemption::LateOlderValue, self.ledger.revived[n]), held),
             None => each(self.since(dot)).any(|it| self.is(it, Content::Tombstone)),
         };
-        !is_excused && self.since(dot) & self.exempt(Boundary::Beaten, self.ledger.beaten) == 0
+        !is_excused
+            && self.since(dot) & self.exempt(Exemption::BeatenWrite, self.ledger.beaten) == 0
     }
 }
 
 /// What must hold after every step.
 pub fn judge_step(world: &World) -> Verdict {
     let ledger = &world.ledger;
-    let allowed = !world.exempt(Boundary::Forbidden, ledger.forbidden);
+    let allowed = !world.exempt(Exemption::ForbiddenWrite, ledger.forbidden);
     for (n, node) in world.nodes.iter().enumerate() {
         let shown = node.shown.into_iter().flatten().filter(|dot| has(allowed, *dot));
         let due = shown.fold(0, |dots, it| dots | world.writes[it].txn) & allowed;

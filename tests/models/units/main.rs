@@ -18,6 +18,8 @@ mod schedule;
 mod session;
 mod world;
 
+use kvs_exemptions::{Exemption, Tally};
+
 use world::World;
 
 /// A rule that is dropped must cause a fault within this many schedules.
@@ -68,16 +70,9 @@ enum Rule {
     Hold,
 }
 
-/// A case in which the promises do not hold.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Boundary {
-    /// The scope forbade a site's write, so it was left out of its unit.
-    Forbidden,
-    /// Another node's write replaced a site's write on the site, before its present hub had it.
-    Beaten,
-    /// A site that has no tombstone gets a deleted value from a hub that is behind.
-    Revived,
-}
+/// The cases in which the promises do not hold.
+const BOUNDARIES: [Exemption; 3] =
+    [Exemption::ForbiddenWrite, Exemption::BeatenWrite, Exemption::LateOlderValue];
 
 /// Who writes. Some faults need many writes of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +107,16 @@ fn the_rules_keep_the_promises() {
     let runs = number("KVS_SIM_SEEDS").unwrap_or(5000);
     assert_eq!(find_fault(&World::default(), first..first + runs), None);
     println!("{SETTINGS:?}: {runs} schedules each from {first}");
+    // A schedule uses a boundary if it fails without that. A sample is enough to count them.
+    for (seed, setting) in (first..first + runs / 10).flat_map(|it| SETTINGS.map(|its| (it, its))) {
+        let uses = BOUNDARIES.map(|boundary| {
+            let world = World { denied: Some(boundary), ..World::default() };
+            (boundary, schedule::play(world, setting, seed).is_err())
+        });
+        let holds = uses.iter().all(|(_, is_used)| !is_used);
+        kvs_exemptions::judge("a schedule breaks a promise", holds, uses).expect("it was excused");
+    }
+    Tally::take().report();
 }
 
 #[test]
@@ -148,7 +153,7 @@ fn every_rule_is_needed() {
 
 #[test]
 fn every_boundary_is_needed() {
-    for boundary in [Boundary::Forbidden, Boundary::Beaten, Boundary::Revived] {
+    for boundary in BOUNDARIES {
         let fault =
             find_fault(&World { denied: Some(boundary), ..World::default() }, 0..SEARCH_MAX);
         let fault = fault.unwrap_or_else(|| panic!("the promises hold beyond {boundary:?}"));

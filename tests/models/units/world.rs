@@ -1,9 +1,11 @@
 //! The nodes, and the rules by which they write, merge and push.
 
+use kvs_exemptions::Exemption;
+
+use crate::Rule;
 use crate::judge::Ledger;
 use crate::queue::{Link, Unit};
 use crate::session::Session;
-use crate::{Boundary, Rule};
 
 pub const KEYS: usize = 4;
 pub const MEMBERS: usize = 3;
@@ -84,7 +86,7 @@ pub struct Push {
 pub struct World {
     pub dropped: Option<Rule>,
     /// The judge makes no exception for this.
-    pub denied: Option<Boundary>,
+    pub denied: Option<Exemption>,
     pub writes: Vec<Write>,
     pub nodes: [Node; NODES],
     pub pushes: Vec<Push>,

@@ -1,6 +1,7 @@
 //! Checks write responses against the request and the node's known state.
 
 use kvs_core::model::{Condition, Content, Expected, Header, Key, Receipt};
+use kvs_exemptions::{Exemption, judge};
 use kvs_store::{Change, Entry, Write, WriteError};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -78,8 +79,8 @@ impl Audit {
             return;
         }
         let earlier = self.swaps.insert((slot, attempt.disk, key.clone(), parent), attempt.began);
-        // A retry that is not marked can give a second version the same uuid.
-        if earlier.is_some_and(|at| !self.fell(slot, key, at)) && !self.retries.is_shared(parent) {
+        let exemptions = [(Exemption::UnmarkedRetry, self.retries.is_shared(parent))];
+        if judge("a node accepts two swaps of a version", earlier.is_none(), exemptions).is_err() {
             self.violated(Some(key), &format!("node {slot} accepted two swaps of {parent}"));
         }
     }
@@ -258,15 +259,31 @@ impl Audit {
         let header = &entry.header;
         self.check_fresh(attempt, key, header);
         self.check_entry(attempt, key, entry);
-        let may_be_twin = |condition: &Condition| {
-            matches!(condition, Condition::Expect(Expected::Timestamp(_)))
-                && (attempt.asked.origin != header.origin || attempt.disk > 0)
-        };
-        let fails = |c: &Condition| may_be_twin(c) || !self.holds(c, Some(header));
-        if !write.conditions.iter().any(fails) {
+        let is_due = write.conditions.iter().any(|it| !self.holds(it, Some(header)));
+        if !self.may_refuse(attempt, &write.conditions, key, Some(header), is_due) {
             let what = format!("node {slot} refused a request whose expectation held");
             self.violated(Some(key), &what);
         }
+    }
+
+    /// Whether the node may say that these conditions fail, which `is_due` unless they hold.
+    pub(super) fn may_refuse(
+        &self,
+        attempt: &Attempt,
+        conditions: &[Condition],
+        key: &Key,
+        live: Option<&Header>,
+        is_due: bool,
+    ) -> bool {
+        let is_by_time = |it: &Condition| matches!(it, Condition::Expect(Expected::Timestamp(_)));
+        let is_by_time = conditions.iter().any(is_by_time);
+        let is_twin = |live: &Header| {
+            let mut held = self.steps(attempt.asked.slot, key).iter().filter_map(|it| it.holds);
+            held.any(|(_, it, _)| it.timestamp == live.version.timestamp && it != live.version)
+        };
+        let exemptions =
+            [(Exemption::EqualTimestamps, is_by_time && !is_due && live.is_some_and(is_twin))];
+        judge("an expectation is refused although it holds", is_due, exemptions).is_ok()
     }
 
     /// Checks that a returned entry was live at decision time.

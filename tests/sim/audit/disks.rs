@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use kvs_core::model::causality::Causality;
 use kvs_core::model::{Content, Dot, Header, Key, NodeId, SiteScope, Timestamp, Version};
+use kvs_exemptions::{Exemption, judge};
 use tokio::time::Instant;
 
 use super::superseded::Loss;
 use super::{Audit, RecordId, Rules, described, id};
+use crate::clock::had_expired_before;
 use crate::consistency::Breach;
 use crate::disk::{Commit, Salvage};
 
@@ -50,7 +52,7 @@ pub struct Replay {
     /// Writes that must never return, and the commit that removed each.
     gone: BTreeMap<Dot, usize>,
     /// The greatest dead record of each key that this disk was the first to drop.
-    swept: BTreeMap<Key, Version>,
+    swept: BTreeMap<Key, Header>,
     /// The highest timestamp received from a peer, by the commit that raised it.
     taken: BTreeMap<usize, Timestamp>,
     pub(super) losses: Vec<Loss>,
@@ -138,9 +140,11 @@ impl Audit {
                 if is_restamp { commit.at - self.writes[&id(old)].at } else { Duration::ZERO };
             let is_ahead =
                 old.version.timestamp.plus(age) > commit.now.plus(self.rules.clock_drift_max);
-            let may_fall =
-                is_ahead && (!self.writes[&id(old)].is_shared || self.restored.contains(&id(old)));
-            require(!falls || may_fall, "is not later than what it replaced");
+            require(!falls || is_ahead, "is not later than what it replaced");
+            let is_kept = !falls || !self.writes[&id(old)].is_shared;
+            let exemptions = [(Exemption::RestartWithFastClock, self.restored.contains(&id(old)))];
+            let verdict = judge("a write that others have was dated back", is_kept, exemptions);
+            require(verdict.is_ok(), "is not later than what it replaced, which others have");
             let knows = is_restamp || new.causality(old) == Causality::Descends;
             require(knows, "does not descend from what it replaced");
             if is_restamp && let Err(what) = self.check_restamp(commit, key, old, new) {
@@ -174,11 +178,18 @@ impl Audit {
         };
         require(self.writes[&id(new)].header == *new, "whose dot names another write");
         require(!self.replays[slot].gone.contains_key(&new.dot), "which was deleted or replaced");
-        let is_awaited = self.writes[&id(new)].disk.0 < self.rules.never_forgotten
-            && !self.rules.is_short_of_room
-            && self.disks_lost.is_empty();
-        let is_beaten = self.replays[slot].swept.get(key) > Some(&new.version);
-        require(!(is_awaited && is_beaten), "after it dropped the dead record that beats it");
+        let (writer, _) = self.writes[&id(new)].disk;
+        let swept = self.replays[slot].swept.get(key);
+        let is_beaten = swept.is_some_and(|swept| swept.version > new.version);
+        let has_lost_disk = self.disk(slot) + self.disk(writer) > 0;
+        let exemptions = [
+            (Exemption::ShortOfRoom, self.rules.is_short_of_room),
+            (Exemption::LostDelete, has_lost_disk || self.restored.contains(&id(new))),
+            (Exemption::ForgottenMember, self.rules.forgets_members),
+            (Exemption::SlowClock, swept.is_some_and(|it| had_expired_before(it, new))),
+        ];
+        let verdict = judge("an older write has undone a delete", !is_beaten, exemptions);
+        require(verdict.is_ok(), "after it dropped the dead record that beats it");
         require(at <= self.shared_time(commit.at), "which is ahead of all clocks but one");
         require(self.agreed_lately(slot, commit.at), "although no other clock agrees with its own");
         self.writes.entry(id(new)).and_modify(|made| made.is_shared = true);
@@ -191,15 +202,16 @@ impl Audit {
     /// Checks a record that was removed without a replacement. It must have been dead long enough,
     /// or some node must have dropped it or a tombstone that beats it.
     fn check_observed_remove(&mut self, commit: &Commit, key: &Key, old: &Header) {
-        if !self.is_dropped(key, old.version) {
-            if self.is_droppable(commit, old) {
-                self.dropped.insert(key.clone(), old.version);
-                self.replays[commit.slot].swept.insert(key.clone(), old.version);
-            } else if !self.is_forked(key) {
-                let (slot, now, old) = (commit.slot, commit.now.micros(), described(old));
-                let what = format!("node {slot} let {old} go without a reason at {now}");
-                self.violated(Some(key), &what);
-            }
+        if !self.is_dropped(key, old.version) && self.is_droppable(commit, old) {
+            self.dropped.insert(key.clone(), old.version);
+            self.replays[commit.slot].swept.insert(key.clone(), old.clone());
+        }
+        let exemptions = [(Exemption::RestartWithFastClock, self.is_forked(key))];
+        let is_dropped = self.is_dropped(key, old.version);
+        if judge("a record is removed without a reason", is_dropped, exemptions).is_err() {
+            let (slot, now, old) = (commit.slot, commit.now.micros(), described(old));
+            let what = format!("node {slot} let {old} go without a reason at {now}");
+            self.violated(Some(key), &what);
         }
         self.tally.let_go += u64::from(old.is_live(commit.now));
         self.tally.dropped += u64::from(!old.is_live(commit.now));

@@ -1,6 +1,7 @@
 //! Checks the revision history that a node returns.
 
 use kvs_core::model::{Content, Key, Record};
+use kvs_exemptions::{Exemption, judge};
 use kvs_runtime::clock::Source as _;
 use kvs_store::{Outcome, Revision};
 use tokio::time::Instant;
@@ -28,27 +29,34 @@ impl Audit {
             let what = format!("node {slot} stores {} revisions, not {most}", revisions.len());
             self.violated(Some(key), &what);
         }
-        if self.replays[slot].was_damaged {
-            return;
-        }
-        let mut newer: Option<&Revision> = None;
         for revision in revisions {
-            self.attribute(key, &revision.header);
-            self.check_revision(slot, key, revision, newer);
-            newer = Some(revision);
-            self.tally.revisions += 1;
+            let header = &revision.header;
+            self.attribute(key, header);
+            let is_whole = |body| Record { header: header.clone(), body }.is_intact();
+            if !revision.body.clone().is_some_and(is_whole) {
+                let what =
+                    format!("a revision of node {slot} has lost its bytes: {}", described(header));
+                self.violated(Some(key), &what);
+            }
         }
-        self.tally.revisions -= revisions.len().min(1) as u64;
-        self.check_complete(slot, key, revisions, most);
+        self.tally.revisions += revisions.len().saturating_sub(1) as u64;
+        let newer = std::iter::once(None).chain(revisions.iter().map(Some));
+        let mut pairs = revisions.iter().zip(newer);
+        let checked = pairs
+            .try_for_each(|(revision, newer)| self.check_outcome(slot, revision, newer))
+            .and_then(|()| self.check_complete(slot, key, revisions, most));
+        let exemptions = [(Exemption::Damage, self.replays[slot].was_damaged)];
+        if judge("a history is wrong", checked.is_ok(), exemptions).is_err() {
+            self.violated(Some(key), &checked.expect_err("it was judged so"));
+        }
     }
 
-    fn check_revision(
+    fn check_outcome(
         &self,
         slot: usize,
-        key: &Key,
         revision: &Revision,
         newer: Option<&Revision>,
-    ) {
+    ) -> Result<(), String> {
         let header = &revision.header;
         let was_touched = newer.is_some_and(|newer| newer.touched > 0);
         let newer = newer.map(|newer| &newer.header);
@@ -69,19 +77,19 @@ impl Audit {
         let by = newer.map(|newer| newer.version.uuid);
         if outcome != revision.outcome || by != revision.by {
             let by = newer.map(described);
-            let what = format!("node {slot} shows {revision:?}, but {by:?} followed it");
-            self.violated(Some(key), &what);
+            return Err(format!("node {slot} shows {revision:?}, but {by:?} followed it"));
         }
-        let is_whole = |body| Record { header: header.clone(), body }.is_intact();
-        if !revision.body.clone().is_some_and(is_whole) {
-            let what =
-                format!("a revision of node {slot} has lost its bytes: {}", described(header));
-            self.violated(Some(key), &what);
-        }
+        Ok(())
     }
 
     /// Checks that the revisions match the disk's records since the key was last absent.
-    fn check_complete(&self, slot: usize, key: &Key, revisions: &[Revision], most: usize) {
+    fn check_complete(
+        &self,
+        slot: usize,
+        key: &Key,
+        revisions: &[Revision],
+        most: usize,
+    ) -> Result<(), String> {
         let held = self.steps(slot, key).iter().rev().map_while(|step| step.holds);
         let mut held: Vec<_> = held.map(|id| (&self.writes[&id], id)).collect();
         // Restamping does not create a revision.
@@ -112,7 +120,8 @@ impl Audit {
         if !revisions.iter().all(is_next) || (!may_be_short && held.next().is_some()) {
             let shown = revisions.iter().map(|it| (described(&it.header), it.touched));
             let shown: Vec<_> = shown.collect();
-            self.violated(Some(key), &format!("node {slot} has a wrong history: {shown:#?}"));
+            return Err(format!("node {slot} has a wrong history: {shown:#?}"));
         }
+        Ok(())
     }
 }

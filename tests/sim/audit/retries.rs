@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use kvs_exemptions::{Exemption, judge};
 use kvs_store::WriteError;
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -36,8 +37,8 @@ struct Named {
     disk: u32,
     number: u64,
     answer: Option<Answer>,
-    /// Every response it has received.
-    answers: Vec<Answer>,
+    /// Every response it has received, and from which disk.
+    answers: Vec<(Answer, u32)>,
     /// When the id was first sent to this node, whichever disk it had.
     first_sent: Instant,
 }
@@ -211,7 +212,7 @@ impl Audit {
     pub(super) fn is_answered_before(&mut self, number: u64, answer: &Answer) -> bool {
         let Some(named) = self.retries.of(number) else { return false };
         let first = named.answer.clone().filter(|_| named.number == number);
-        let was_given = named.answers.iter().any(|given| answer.repeats(given));
+        let was_given = named.answers.iter().any(|(given, _)| answer.repeats(given));
         if let Some(first) = first.filter(|first| !answer.repeats(first)) {
             let name = self.retries.by_attempt[&number];
             self.differs(&name, &first, answer);
@@ -229,9 +230,18 @@ impl Audit {
     /// Checks an accepted request.
     pub(super) fn answered_named(&mut self, number: u64, answer: &Answer, was_unknown: bool) {
         let Some(named) = self.retries.of(number) else { return };
-        named.answers.push(answer.clone());
+        let exemptions = [
+            // A node that has lost its disk is as good as another node.
+            (Exemption::RetryElsewhere, named.answers.iter().all(|(_, disk)| *disk != named.disk)),
+            (Exemption::ForgottenRequest, !self.rules.remembers),
+        ];
+        let verdict = judge("a retry is carried out again", named.answers.is_empty(), exemptions);
+        named.answers.push((answer.clone(), named.disk));
         if named.number == number {
             named.answer = Some(answer.clone());
+        }
+        if let Err(breach) = verdict {
+            self.violated_by(&self.retries.by_attempt[&number], breach);
         }
         self.tally.resolved += u64::from(was_unknown);
     }

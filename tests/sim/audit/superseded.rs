@@ -3,6 +3,7 @@
 
 use kvs_core::model::causality::Causality;
 use kvs_core::model::{Content, Header, Key, Record};
+use kvs_exemptions::{Exemption, judge};
 use kvs_store::{Causal, Superseded, SupersededPage};
 
 use super::{Audit, described};
@@ -114,6 +115,18 @@ impl Audit {
             let what = format!("a commit of node {slot} holds {reports} reports, not {due}");
             self.violated(records.first().map(|(key, _)| key), &what);
         }
+        // Nothing is lost with a value that has had its lifetime, or that is still on the disk.
+        let is_lost = |Loss { key, lost, .. }: &&Loss| {
+            let is_over = lost.expires_at.is_some() && self.has_had_its_lifetime(commit, lost);
+            !is_over && self.current(*slot, key) != Some(lost)
+        };
+        let mut spare = reports - due;
+        for Loss { lost, is_optional, .. } in losses.iter().filter(is_lost) {
+            let has_report = !is_optional || spare > 0 || self.is_reported(*slot, lost).is_none();
+            spare = spare.saturating_sub(usize::from(*is_optional));
+            let exemptions = [(Exemption::ExpiredByWrongClock, true)];
+            judge("a lost write has no report", has_report, exemptions).expect("it is optional");
+        }
         losses.retain(|loss| !loss.is_optional || *reports > due);
         self.replays[*slot].losses.append(&mut losses);
     }
@@ -128,7 +141,11 @@ impl Audit {
             }
         }
         // The reports in commits that a disk lost leave a gap.
-        if (page.truncated && !self.replays[slot].was_damaged) || items.peek().is_some() {
+        let exemptions = [(Exemption::LostReport, self.replays[slot].was_damaged)];
+        if let Err(breach) = judge("reports are missing", !page.truncated, exemptions) {
+            self.violated(None, &format!("{breach} on node {slot}"));
+        }
+        if items.peek().is_some() {
             self.violated(None, &format!("node {slot} has no reason to report {:?}", items.peek()));
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvs_core::model::{Condition, Content, Expected, Header, Key, Version};
+use kvs_core::model::{Content, Header, Key, Version};
 use kvs_store::{Change, Entry, Operation, OperationResult, Txn, TxnDone};
 use uuid::Uuid;
 
@@ -275,11 +275,9 @@ impl Audit {
             self.tally.foreseen += 1;
             let holds = self.holds(condition, live.as_ref());
             let failed = done.failed.contains(&at);
-            let may_be_twin = holds
-                && matches!(condition, Condition::Expect(Expected::Timestamp(_)))
-                && (attempt.disk > 0
-                    || live.as_ref().is_some_and(|live| attempt.asked.origin != live.origin));
-            if holds == failed && !may_be_twin {
+            let conditions = std::slice::from_ref(condition);
+            let may_fail = || self.may_refuse(attempt, conditions, key, live.as_ref(), !holds);
+            if !(if failed { may_fail() } else { holds }) {
                 let live = live.as_ref().map(described);
                 let what = format!("{condition:?} was decided wrongly over {live:?}");
                 self.violated(Some(key), &what);

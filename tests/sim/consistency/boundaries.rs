@@ -3,23 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvs_core::model::causality::Causality;
 use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp, Version};
+use kvs_exemptions::Exemption;
 use tokio::time::Instant;
 
-use super::{Consistency, Held};
+use super::{Consistency, Held, Write};
 use crate::disk::Journal;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Boundary {
-    /// Since the write was made, the node or the write's site has said that it splits a backlog.
-    Pieces,
-    /// Since a site made the write, a scope has forbidden it.
-    Forbidden,
-    /// A site no longer has its write, because another node's has won.
-    Beaten,
-    /// A disk has lost it, or its site has a clone.
-    Disk,
-}
+pub(super) const BOUNDARIES: [Exemption; 5] = [
+    Exemption::LateOlderValue,
+    Exemption::TornByDisk,
+    Exemption::ForbiddenWrite,
+    Exemption::BeatenWrite,
+    Exemption::SplitBacklog,
+];
 
 pub(super) struct Boundaries {
     journal: Journal,
@@ -89,6 +87,9 @@ impl Consistency {
             lost.extend(fate.writes.iter().filter(|it| was_held(it.0)).map(|it| it.1));
             fate.held[slot] = new;
         }
+        if !self.is_site(slot) {
+            lost.iter().for_each(|write| self.writes[*write].is_lost = true);
+        }
         // A site does not send again what it has forgotten, or what a hub has acknowledged.
         let is_unsendable = |write: &usize| match self.unit_of(*write).slot {
             origin if self.is_site(slot) => origin == slot,
@@ -96,15 +97,25 @@ impl Consistency {
         };
         let units = self.units_on(slot).into_iter();
         let torn = units.flat_map(|unit| self.units[unit].writes.iter().copied());
-        let torn = torn.filter(|write| self.lacks(slot, *write, Timestamp::ZERO));
+        let torn = torn.filter(|write| {
+            self.lacks(slot, *write, Timestamp::ZERO) && !self.has_outlived_tombstone(slot, *write)
+        });
         let excused: Vec<_> = (0..self.writes.len()).filter(is_unsendable).chain(torn).collect();
         for write in excused {
-            self.writes[write].excuse = Some(Boundary::Disk);
+            self.writes[write].excuse = Some(Exemption::TornByDisk);
         }
     }
 
     /// Returns why a node may show one write although another is `missing`.
-    pub(super) fn excuse(&mut self, slot: usize, shown: usize, missing: usize) -> Option<Boundary> {
+    pub(super) fn excuse(
+        &mut self,
+        slot: usize,
+        shown: usize,
+        missing: usize,
+    ) -> Option<Exemption> {
+        if self.has_outlived_tombstone(slot, missing) {
+            return Some(Exemption::LateOlderValue);
+        }
         let (write, unit) = (&self.writes[missing], self.unit_of(missing));
         let Boundaries { splits, beaten, cloned, .. } = &self.boundaries;
         let has_split = |slot| splits.get(&slot).is_some_and(|(_, at)| *at >= unit.at);
@@ -112,17 +123,27 @@ impl Consistency {
         let is_straggler = self.writes[shown].unit == write.unit && self.is_forbidden(shown);
         let is_beaten = beaten.get(&(unit.slot, write.key)) >= Some(&write.floor);
         let reasons = [
-            (Boundary::Disk, cloned.contains(&write.header.origin)),
-            (Boundary::Forbidden, self.is_forbidden(missing) || is_straggler),
-            (Boundary::Beaten, is_beaten && !self.is_site(slot)),
+            (Exemption::TornByDisk, cloned.contains(&write.header.origin)),
+            (Exemption::ForbiddenWrite, self.is_forbidden(missing) || is_straggler),
+            (Exemption::BeatenWrite, is_beaten && !self.is_site(slot)),
             (
-                Boundary::Pieces,
+                Exemption::SplitBacklog,
                 has_split(slot) || (self.is_site(unit.slot) && has_split(unit.slot)),
             ),
         ];
         let reason = reasons.into_iter().find_map(|(boundary, holds)| holds.then_some(boundary));
         self.writes[missing].excuse = write.excuse.or(reason);
         self.writes[missing].excuse
+    }
+
+    /// Once a dead record is dropped, a value that it would have beaten is the newest again.
+    fn has_outlived_tombstone(&self, slot: usize, missing: usize) -> bool {
+        let Write { key, header, floor, .. } = &self.writes[missing];
+        let fate = &self.fates[*key];
+        fate.held[slot].as_ref().is_some_and(|older| {
+            let is_concurrent = header.causality(&older.header) != Causality::Descends;
+            Some(*floor) <= if is_concurrent { fate.dropped } else { older.dropped_before }
+        })
     }
 
     fn is_forbidden(&self, write: usize) -> bool {

@@ -7,11 +7,12 @@ use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Prefix, SiteNumber, SiteScope,
     Timestamp, Version,
 };
+use kvs_exemptions::Exemption;
 use kvs_runtime::telemetry::Metrics;
 use tokio::time::{Instant, advance};
 use uuid::Uuid;
 
-use super::{Boundary, Consistency};
+use super::Consistency;
 use crate::client::DELETE;
 use crate::disk::{Commit, Journal};
 
@@ -104,7 +105,7 @@ impl Bench {
         assert!(what.contains(promise), "{what}");
     }
 
-    fn exempt(&self) -> Vec<Boundary> {
+    fn exempt(&self) -> Vec<Exemption> {
         self.checker.checks.exempt.keys().copied().collect()
     }
 }
@@ -120,6 +121,14 @@ fn half_a_transaction_is_caught_whatever_the_other_half_is() {
             bench.breaks(slot, &[&a], "torn");
         }
     }
+}
+
+#[test]
+fn a_write_has_arrived_even_if_the_same_commit_overwrites_it() {
+    let mut bench = Bench::new();
+    let [[_], [b]] = ["a", "b"].map(|key| bench.write(SITE, [(key, SMALL)]));
+    let [later] = bench.write(MEMBER, [("b", SMALL)]);
+    bench.breaks(HUB, &[&b, &later], "out of order");
 }
 
 #[test]
@@ -192,7 +201,7 @@ async fn a_split_excuses_only_earlier_writes_and_begins_on_the_node_that_counts_
     bench.breaks(OTHER_MEMBER, &[&a], "torn");
     bench.takes(MEMBER, &[&a]);
     bench.takes(SITE, &[&a]);
-    assert_eq!(bench.exempt(), [Boundary::Pieces]);
+    assert_eq!(bench.exempt(), [Exemption::SplitBacklog]);
     advance(Duration::from_secs(1)).await;
     let [c, _] = bench.write(HUB, [("c", SMALL), ("d", SMALL)]);
     bench.breaks(MEMBER, &[&c], "torn");
@@ -204,7 +213,7 @@ async fn a_scope_excuses_only_the_keys_that_it_forbids_while_it_lasts() {
     let [a, _] = bench.write(SITE, [("a", SMALL), ("b", SMALL)]);
     bench.checker.note_scope(SITE, &scope(&["a"]));
     bench.takes(HUB, &[&a]);
-    assert_eq!(bench.exempt(), [Boundary::Forbidden]);
+    assert_eq!(bench.exempt(), [Exemption::ForbiddenWrite]);
     advance(Duration::from_secs(1)).await;
     let [a, _] = bench.write(SITE, [("a", SMALL), ("b", SMALL)]);
     bench.breaks(HUB, &[&a], "torn");
@@ -217,7 +226,7 @@ fn a_lost_conflict_excuses_only_the_write_that_lost() {
     let [winner] = bench.write(MEMBER, [("b", SMALL)]);
     bench.takes(SITE, &[&winner]);
     bench.takes(HUB, &[&a, &c]);
-    assert_eq!(bench.exempt(), [Boundary::Beaten]);
+    assert_eq!(bench.exempt(), [Exemption::BeatenWrite]);
     bench.breaks(OTHER_MEMBER, &[&a], "torn");
 }
 
@@ -229,6 +238,6 @@ fn a_damaged_disk_excuses_only_what_it_has_torn() {
     let left = BTreeMap::from([(a.0.clone(), a.1.clone().expect("a header"))]);
     bench.checker.disk_replaced(HUB, &left, SiteScope::default());
     bench.takes(MEMBER, &[&a]);
-    assert_eq!(bench.exempt(), [Boundary::Disk]);
+    assert_eq!(bench.exempt(), [Exemption::TornByDisk]);
     bench.breaks(MEMBER, &[&c], "torn");
 }

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use kvs_core::model::Key;
+use kvs_exemptions::{Exemption, judge};
 use serde::Deserialize;
 use uuid::Uuid;
 
@@ -168,11 +169,13 @@ impl History {
             return Ok(());
         }
         ensure(session.earliest_end() <= later.span.answered, "a live holder has lost its lock")?;
-        if later.granted.is_none() || self.may_cut_delays {
+        if later.granted.is_none() {
             return Ok(());
         }
         let free_at = session.earliest_end() + session.delay;
-        ensure(free_at <= later.span.answered, "a lock was granted during its delay")
+        let exemptions = [(Exemption::ShortLockDelay, self.may_cut_delays)];
+        judge("a lock was granted during its delay", free_at <= later.span.answered, exemptions)
+            .map(drop)
     }
 
     fn takeover(&self, grant: &Sighting, next: &Sighting) -> Option<&'static str> {

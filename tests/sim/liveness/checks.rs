@@ -6,6 +6,7 @@ use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt as _;
 use kvs_core::model::Key;
+use kvs_exemptions::{Exemption, judge};
 use kvs_store::ReadyFor;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -84,6 +85,19 @@ impl Run {
         path: &str,
         body: &str,
     ) -> String {
+        self.try_often(slot, method, path, body).await.unwrap_or_else(|| {
+            self.violated(&format!("node {slot} is healthy, but cannot answer {method} {path}"))
+        })
+    }
+
+    /// Returns the first response that is a success.
+    async fn try_often(
+        &mut self,
+        slot: usize,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> Option<String> {
         self.count("requests");
         // A site only learns from a failure that its hub is among the sick, and so may the next one be.
         let is_site = slot == self.members();
@@ -91,7 +105,7 @@ impl Run {
         for _ in 0..hubs * ATTEMPTS {
             let response = self.send(slot, method, path, body).await;
             if response.is_success() {
-                return response.text;
+                return Some(response.text);
             }
             self.count("retries");
             if is_site {
@@ -99,7 +113,7 @@ impl Run {
                 self.pass(SECOND).await;
             }
         }
-        self.violated(&format!("node {slot} is healthy, but cannot answer {method} {path}"))
+        None
     }
 
     /// Like [`Self::demand`], but the first attempt has to succeed.
@@ -136,18 +150,17 @@ impl Run {
         let is_shared = self.faults.range(..self.voters).count() > self.voters / 2;
         for slot in 0..self.members() {
             for (check, requests) in checks {
-                // No check can foresee a crash, or how long the next request will take. But a local
-                // read needs neither the writer nor a peer, however slow they are.
-                let is_excused = |it: &Fault| {
-                    let is_slow = it.round_fits(timeout) == Some(false);
-                    it.comes_and_goes() || *it == Fault::Frozen || (is_slow && check != READABLE)
-                };
                 // Without a link to the core, each strong request has to go through a sick member.
                 let needs_sick = is_shared || (check == STRONG && self.is_cut_from_core(slot));
-                if self.faults.iter().any(|(at, it)| (needs_sick || *at == slot) && is_excused(it))
-                {
+                let faults = self.faults.iter().filter(|(at, _)| needs_sick || **at == slot);
+                let mut faults = faults.map(|(_, fault)| fault);
+                // No check can foresee a crash between itself and the next request.
+                if faults.clone().any(|it| it.comes_and_goes() || *it == Fault::Frozen) {
                     continue;
                 }
+                // A local read needs neither the writer nor a peer, however slow they are.
+                let is_slow =
+                    check != READABLE && faults.any(|it| it.round_fits(timeout) == Some(false));
                 let health = self.send(slot, "GET", check, "").await;
                 // A cluster whose disks are all low passes, and says that it only takes deletes.
                 if !health.is_success() || (health.says_why() && check != READABLE) {
@@ -155,7 +168,15 @@ impl Run {
                 }
                 self.count("passed health checks");
                 for (method, path) in requests {
-                    self.demand(slot, method, path, body_for(method)).await;
+                    let is_served =
+                        self.try_often(slot, method, path, body_for(method)).await.is_some();
+                    let exemptions = [(Exemption::SlowVoters, is_slow && check == STRONG)];
+                    if judge("a node passes a health check in vain", is_served, exemptions).is_err()
+                    {
+                        self.violated(&format!(
+                            "node {slot} passes {check}, but fails {method} {path}"
+                        ));
+                    }
                 }
             }
         }

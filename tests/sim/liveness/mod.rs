@@ -27,6 +27,7 @@ use kvs_cluster::site::SiteChange;
 use kvs_core::model::{CaHash, Prefix, SiteKey};
 use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
+use kvs_exemptions::{Exemption, judge};
 use kvs_server::node::NodeError;
 use kvs_store::Lifetime;
 use rand::rngs::StdRng;
@@ -55,8 +56,7 @@ const RESTART_AFTER: Duration = Duration::from_secs(2);
 /// How long the core may take to get used to the others' faults.
 const GRACE: Duration = Duration::from_secs(40);
 
-/// How often each thing of interest has happened.
-type Counts = BTreeMap<String, u64>;
+type Counts = many::Counts<String>;
 
 /// The founders are the members. After them come a site and a spare machine.
 struct Run {
@@ -108,7 +108,10 @@ fn play(seed: u64) -> (Counts, String) {
                 run.check_progress(&keys).await;
                 run.check_health_checks(&keys[1]).await;
             });
-            judged.await;
+            let is_judged = judged.await.is_some();
+            let exemptions = [(Exemption::DuplicateFirst, locked_out.is_cancelled())];
+            judge("a healthy member is locked out", is_judged, exemptions)
+                .expect("it was cancelled");
         }
         if !run.counts.contains_key("Duplicate") && !run.reports_of_copies().is_empty() {
             run.violated("a voter is reported as copied, but there was no duplicate");
@@ -303,7 +306,8 @@ impl Run {
 
     /// Gives most members the same fault, and judges them.
     async fn share_fault(&mut self, sick: Vec<usize>, fault: Fault, keys: &[String]) {
-        self.book().may_expire_early = matches!(fault, Fault::WrongClock { .. });
+        let is_shared_error = matches!(fault, Fault::WrongClock { .. });
+        self.book().early_expiry = is_shared_error.then_some(Exemption::SharedClockError);
         let fits = fault.round_fits(self.world.common.config.quorum.timeout) == Some(true);
         let is_sudden = fits && matches!(fault, Fault::SlowSync(_)) && self.rng.random_bool(0.8);
         if is_sudden {
@@ -617,15 +621,8 @@ fn a_few_fresh_seeds_make_progress() {
 #[test]
 #[ignore = "slow"]
 fn fresh_seeds_make_progress() {
-    let mut counts = Counts::new();
-    let outcomes = many::play_seeds(2..40, |seed| play(seed).0);
-    for (kind, count) in outcomes.iter().flatten() {
-        *counts.entry(kind.clone()).or_default() += count;
-    }
-    println!("{counts:?}");
-    let has = |kind: &&str| counts.contains_key(*kind);
-    let is_enough = ["LowDisk", "SlowDisk", "Cut", "Duplicate", "excuses"].iter().all(has);
-    assert!(outcomes.len() < 38 || is_enough, "too little happened to prove anything");
+    let wanted = ["LowDisk", "SlowDisk", "Cut", "Duplicate", "excuses"].map(|kind| (kind, 0.02));
+    many::survey(2..40, |seed| play(seed).0, &wanted);
 }
 
 #[test]

@@ -10,15 +10,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvs_core::model::{Content, Header, Key, NodeId, SiteNumber, SiteScope, Version};
+use kvs_exemptions::{Exemption, judge};
 use kvs_store::LostWrite;
 use uuid::Uuid;
 
 use super::{Counts, SECOND};
-use crate::clock::SimClock;
+use crate::clock::{SimClock, had_expired_before};
 use crate::consistency::{Breach, Consistency};
 use crate::disk::{Commit, Journal};
 use crate::timeline::Timeline;
 use crate::world::World;
+
+const VANISHED: &str = "a value that nobody deleted has vanished";
+const GONE_BACK: &str = "a site has gone back in time";
 
 /// A write, which keeps its uuid when it is restamped.
 struct Made {
@@ -43,7 +47,7 @@ struct Place {
     /// The greatest version that it has held.
     top: Option<Version>,
     /// The greatest dead record that it was the first to drop.
-    swept: Option<Version>,
+    swept: Option<Header>,
     /// The writes that must not return.
     gone: BTreeSet<Uuid>,
 }
@@ -61,11 +65,21 @@ struct Fate {
     dropped_early: Option<Version>,
     /// The greatest that its node has backdated.
     lowered: Option<Version>,
-    /// The greatest that a member has lost with its disk, or that two disks may have restamped.
-    in_doubt: Option<Version>,
+    /// For each reason, the greatest version that may vanish or return because of it.
+    doubts: BTreeMap<Exemption, Option<Version>>,
 }
 
 impl Fate {
+    fn doubt(&mut self, reason: Exemption, version: Option<Version>) {
+        let greatest = self.doubts.entry(reason).or_default();
+        *greatest = version.max(*greatest);
+    }
+
+    /// The exemptions of a record that vanishes or returns.
+    fn doubts_of(&self, header: &Header) -> Vec<(Exemption, bool)> {
+        self.doubts.iter().map(|(reason, it)| (*reason, Some(header.version) <= *it)).collect()
+    }
+
     /// Returns a write and all that it has replaced.
     fn line(&self, header: &Header) -> impl Iterator<Item = Uuid> {
         std::iter::successors(Some(header.version.uuid), |uuid| self.writes.get(uuid)?.parent)
@@ -88,11 +102,12 @@ pub struct Audit {
     /// Every scope that each site has been given.
     pub granted: BTreeMap<NodeId, Vec<SiteScope>>,
     pub thief: Option<NodeId>,
-    /// The sites that have run on more than one disk. One's floor can cover another's writes.
-    pub copied: BTreeSet<NodeId>,
-    /// Whether a member may have dropped a dead record before an older write has arrived: a quota
-    /// was tight, a site was told to write elsewhere, or a disk was replaced.
-    pub may_drop_early: bool,
+    /// The sites that have run on more than one disk.
+    copied: BTreeSet<NodeId>,
+    /// Those of them on which one disk's floor can cover another's writes, and why.
+    pub covered: BTreeMap<NodeId, Exemption>,
+    pub has_had_tight_quota: bool,
+    has_lost_members_disk: bool,
     journal: Journal,
     nodes: usize,
     member_clocks: Vec<Arc<SimClock>>,
@@ -131,7 +146,9 @@ impl Audit {
             granted: BTreeMap::new(),
             thief: None,
             copied: BTreeSet::new(),
-            may_drop_early: false,
+            covered: BTreeMap::new(),
+            has_had_tight_quota: false,
+            has_lost_members_disk: false,
             journal,
             nodes: plan.nodes,
             member_clocks: nodes[..plan.founders].iter().map(|node| node.clock.clone()).collect(),
@@ -205,7 +222,7 @@ impl Audit {
             self.count("restamps");
             // A write with two dots can return under the second.
             if old.dot != new.dot && (self.copied.contains(&old.origin) || key.is_internal()) {
-                fate.in_doubt = fate.in_doubt.max(version);
+                fate.doubt(Exemption::OverwrittenOnSite, version);
             }
             return Self::check_lowered(slot, fate, old, new);
         }
@@ -233,16 +250,18 @@ impl Audit {
                 old.map_or(Ok(()), |old| Self::check_lowered(slot, fate, old, new))?;
             }
             _ => {
-                new.map_or(Ok(()), |new| self.check_taken(commit, fate, new))?;
+                new.map_or(Ok(()), |new| self.check_taken(commit, key, fate, new))?;
                 if let Some(old) = old.filter(|old| Some(old.version) > version) {
                     self.check_fall(commit, key, fate, old)?;
+                } else if old.is_some() {
+                    judge(if slot < self.members() { VANISHED } else { GONE_BACK }, true, [])?;
                 }
-                let place = &fate.places[slot];
-                if new.is_some_and(|new| {
-                    new.is_live(commit.now) && place.gone.contains(&new.version.uuid)
-                }) {
+                if let Some(new) = new.filter(|new| new.is_live(commit.now)) {
                     let may_return = slot >= self.members() && version <= fate.dropped_early;
-                    require(may_return || version <= fate.in_doubt, "a replaced value is back")?;
+                    let mut exemptions = fate.doubts_of(new);
+                    exemptions.push((Exemption::GoneTombstone, may_return));
+                    let is_back = fate.places[slot].gone.contains(&new.version.uuid);
+                    judge("a replaced value is back", !is_back, exemptions)?;
                 }
             }
         }
@@ -276,80 +295,123 @@ impl Audit {
         }
         fate.places[slot].top = Some(new.version);
         fate.lowered = fate.lowered.max(Some(old.version));
-        let made = &fate.writes[&old.version.uuid];
         if fate.line(old).any(|uuid| fate.writes[&uuid].is_copied) {
-            fate.in_doubt = fate.in_doubt.max(Some(old.version));
+            fate.doubt(Exemption::RestartWithFastClock, Some(old.version));
         }
-        require(
-            !made.is_shared || Some(old.version) <= fate.in_doubt,
-            "a write that others have was dated back",
-        )
+        let is_shared = fate.writes[&old.version.uuid].is_shared;
+        judge("a write that others have was dated back", !is_shared, fate.doubts_of(old)).map(drop)
     }
 
-    fn check_taken(&mut self, commit: &Commit, fate: &mut Fate, new: &Header) -> Verdict {
+    fn check_taken(
+        &mut self,
+        commit: &Commit,
+        key: &Key,
+        fate: &mut Fate,
+        new: &Header,
+    ) -> Verdict {
         let made = fate.writes.get_mut(&new.version.uuid).expect("it is known");
         made.is_shared = true;
         if !std::mem::replace(&mut made.has_arrived, true) {
             require(commit.slot < self.members(), "a site has a write that no hub has stored")?;
             self.count("writes taken from sites");
         }
+        if commit.slot >= self.members() {
+            return Ok(());
+        }
         // A value may survive on a member that first hears of it when its tombstone is gone.
-        if commit.slot < self.members() && Some(new.version) <= fate.dropped {
-            let is_beaten = Some(new.version) < fate.places[commit.slot].swept;
-            require(!is_beaten || self.may_drop_early, "an older write has undone a delete")?;
+        if Some(new.version) <= fate.dropped {
             fate.dropped_early = fate.dropped_early.max(Some(new.version));
         }
-        Ok(())
+        let swept = fate.places[commit.slot].swept.as_ref();
+        let mut scopes = self.granted.get(&new.origin).into_iter().flatten();
+        let exemptions = [
+            (Exemption::ChangedScope, scopes.any(|scope| !scope.writes(key))),
+            (Exemption::ShortOfRoom, self.has_had_tight_quota),
+            (Exemption::LostDelete, self.has_lost_members_disk),
+            (Exemption::OverwrittenOnSite, self.copied.contains(&new.origin)),
+            (Exemption::SlowClock, swept.is_some_and(|it| had_expired_before(it, new))),
+        ];
+        let is_beaten = swept.is_some_and(|swept| swept.version > new.version);
+        judge("an older write has undone a delete", !is_beaten, exemptions).map(drop)
+    }
+
+    /// Returns the exemption of a write that its site's own floor may have covered.
+    fn cover(&self, header: &Header) -> [(Exemption, bool); 2] {
+        let reason = self.covered.get(&header.origin).copied();
+        [Exemption::ClonedSite, Exemption::ForgottenStart].map(|it| (it, reason == Some(it)))
     }
 
     /// Checks a record that has made way for an older one, or for nothing.
     fn check_fall(&mut self, commit: &Commit, key: &Key, fate: &mut Fate, old: &Header) -> Verdict {
-        let (version, is_dead) = (Some(old.version), !old.is_live(commit.now));
-        let is_explained = version <= fate.dropped.max(fate.in_doubt);
+        if self.seats.contains_key(&commit.slot) {
+            return self.check_fall_on_site(commit, key, fate, old);
+        }
+        let version = Some(old.version);
+        // The members' own simulation checks that they wait for long enough.
+        if !old.is_live(commit.now) {
+            if fate.places[..self.members()].iter().any(|place| place.top < version) {
+                fate.dropped_early = fate.dropped_early.max(version);
+            }
+            if fate.dropped < version {
+                fate.dropped = version;
+                fate.places[commit.slot].swept = Some(old.clone());
+            }
+        }
+        // A piece of a backlog counts an overwritten write as seen, and may lack its successor.
         let made = &fate.writes[&old.version.uuid];
-        let may_be_covered = self.copied.contains(&old.origin);
-        let Some(Seat { id, scopes }) = self.seats.get(&commit.slot) else {
-            // The members' own simulation checks that they wait for long enough.
-            if is_dead {
-                if fate.places[..self.members()].iter().any(|place| place.top < version) {
-                    fate.dropped_early = fate.dropped_early.max(version);
-                }
-                if fate.dropped < version {
-                    fate.dropped = version;
-                    fate.places[commit.slot].swept = version;
-                }
-            }
-            if is_dead || is_explained {
-                return Ok(());
-            }
-            // After a lost acknowledgement, a claim can overtake the record that replaced the write.
-            let may_be_claimed = made.slot >= self.members() && made.is_replaced;
-            self.count("early claims");
-            fate.in_doubt = version;
-            return require(
-                may_be_claimed || may_be_covered,
-                "a value that nobody deleted has vanished",
-            );
-        };
-        let has_left = !key.is_internal() && scopes.iter().any(|scope| !scope.reads(key));
+        let mut exemptions = fate.doubts_of(old);
+        exemptions.extend(self.cover(old));
+        let has_split =
+            made.slot >= self.members() && self.journal.splits().contains_key(&made.slot);
+        exemptions.push((Exemption::EarlyClaim, has_split && made.is_replaced));
+        if let Some(reason) = judge(VANISHED, version <= fate.dropped, exemptions)? {
+            fate.doubt(reason, version);
+        }
+        Ok(())
+    }
+
+    fn check_fall_on_site(
+        &mut self,
+        commit: &Commit,
+        key: &Key,
+        fate: &mut Fate,
+        old: &Header,
+    ) -> Verdict {
+        let (version, is_dead) = (Some(old.version), !old.is_live(commit.now));
+        let is_own = old.origin == self.seats[&commit.slot].id;
+        let mut exemptions = fate.doubts_of(old);
+        let is_explained =
+            version <= fate.dropped || exemptions.iter().any(|(_, applies)| *applies);
         let is_beaten = fate.places[..self.members()].iter().any(|place| place.top > version);
-        let is_due = old.origin == *id && !made.has_arrived && !is_beaten && !is_explained;
-        if (has_left && !is_due) || (may_be_covered && old.origin == *id && !is_explained) {
+        let has_arrived = fate.writes[&old.version.uuid].has_arrived;
+        let is_due = is_own && !has_arrived && !is_beaten && !is_explained;
+        if self.has_left_scope(commit.slot, key) && !is_due {
             fate.places[commit.slot].gone.clear();
             return Ok(());
         }
         if is_dead {
             self.count("dead records dropped on sites");
         }
+        let is_private = is_dead && fate.line(old).all(|uuid| !fate.writes[&uuid].has_arrived);
         // A copy of a disk cannot know what the original has sent since.
         let seems_unsent = |made: &Made| !made.has_arrived || made.is_copied;
-        let is_private = is_dead && fate.line(old).all(|uuid| seems_unsent(&fate.writes[&uuid]));
-        if is_private && !is_explained {
+        let seems_private = is_dead && fate.line(old).all(|it| seems_unsent(&fate.writes[&it]));
+        let cover = self.cover(old).map(|(reason, applies)| (reason, applies && is_own));
+        exemptions.extend(cover);
+        exemptions.insert(0, (Exemption::OverwrittenOnSite, seems_private && !is_explained));
+        judge(GONE_BACK, version <= fate.dropped || is_private, exemptions)?;
+        if !is_explained && cover.iter().any(|(_, applies)| *applies) {
+            fate.places[commit.slot].gone.clear();
+        } else if !is_explained {
             let copied: Vec<_> =
                 fate.line(old).filter(|uuid| fate.writes[uuid].is_copied).collect();
             fate.places[commit.slot].gone.retain(|uuid| !copied.contains(uuid));
         }
-        require(is_explained || is_private, "a site has gone back in time")
+        Ok(())
+    }
+
+    fn has_left_scope(&self, site: usize, key: &Key) -> bool {
+        !key.is_internal() && self.seats[&site].scopes.iter().any(|scope| !scope.reads(key))
     }
 
     /// Checks that a node reports a live write of its own, unless the winner knew of it.
@@ -375,12 +437,32 @@ impl Audit {
             let is_to_site = new.is_some_and(|new| SiteNumber::of_node(new.origin).is_some());
             return require(commit.reports > 0 || !is_to_site, "a write is lost in silence");
         };
-        // A write that a hub has had may be deleted or leave the scope. A damaged disk cannot tell.
-        let has_left = (has_arrived || is_copied) && new.is_none();
-        let is_reported = commit.records.iter().any(|(key, _)| LostWrite::describes(key, uuid));
         // The spare machine may have become another site since.
-        let is_own = seat.id == old.origin;
-        require(is_reported || has_left || !is_own, "a write is lost in silence")
+        if seat.id != old.origin {
+            return Ok(());
+        }
+        let is_reported = commit.records.iter().any(|(key, _)| LostWrite::describes(key, uuid));
+        let (version, is_removed) = (Some(old.version), new.is_none());
+        let has_left = is_removed && self.has_left_scope(commit.slot, key);
+        let is_beaten = fate.places[..self.members()].iter().any(|place| place.top > version);
+        let is_replaced = is_removed && fate.writes.values().any(|it| it.parent == Some(uuid));
+        let is_safe = is_reported || is_replaced || (has_left && has_arrived && !is_beaten);
+        // A copy of a disk cannot tell whether the original has delivered the write.
+        let seems_delivered = is_removed && (has_arrived || is_copied);
+        let is_cloned = self.covered.get(&old.origin) == Some(&Exemption::ClonedSite);
+        let exemptions = [
+            (Exemption::LeftScope, seems_delivered && has_left),
+            (Exemption::UnheldTombstone, seems_delivered && version <= fate.dropped),
+            (Exemption::ClonedSite, seems_delivered && is_cloned),
+        ];
+        judge("a write is lost in silence", is_safe, exemptions).map(drop)
+    }
+
+    /// Records that a site runs on two machines.
+    pub fn note_clone(&mut self, site: NodeId) {
+        self.consistency.note_clone(site);
+        self.copied.insert(site);
+        self.covered.insert(site, Exemption::ClonedSite);
     }
 
     /// Records that a disk was damaged or swapped, and now has these records and serves this scope.
@@ -392,9 +474,9 @@ impl Audit {
     ) {
         self.consistency.disk_replaced(slot, &records, served);
         self.count("replaced disks");
-        self.may_drop_early = true;
         self.copied.extend(self.seats.get(&slot).map(|seat| seat.id));
         let is_member = slot < self.members();
+        self.has_lost_members_disk |= is_member;
         for (key, fate) in &mut self.fates {
             let held = records.remove(key);
             let top = held.as_ref().map(|held| held.version);
@@ -403,9 +485,9 @@ impl Audit {
             }
             let lost =
                 std::mem::replace(&mut fate.places[slot], Place { held, top, ..Place::default() });
-            fate.in_doubt = fate.in_doubt.max(fate.lowered.min(top));
+            fate.doubt(Exemption::RestartWithFastClock, fate.lowered.min(top));
             if is_member && lost.top > top {
-                fate.in_doubt = fate.in_doubt.max(lost.top);
+                fate.doubt(Exemption::LostByMembers, lost.top);
             }
             if is_member {
                 fate.dropped_early = fate.dropped;

@@ -11,6 +11,7 @@ use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt as _;
 use kvs_core::model::{Key, NodeId};
+use kvs_exemptions::{Exemption, judge};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use serde_json::Value;
@@ -123,7 +124,7 @@ impl Run {
 }
 
 /// Returns how many of the answers have counted more than one copy.
-fn play(seed: u64) -> usize {
+fn play(seed: u64) -> u64 {
     in_virtual_time(seed, async {
         let rng = &mut StdRng::seed_from_u64(seed);
         let founders = *pick(rng, &[2, 3, 3]);
@@ -156,9 +157,11 @@ fn play(seed: u64) -> usize {
                 Some(answer) = clients.join_next() => {
                     let Some((written, copies)) = answer.expect("no panic") else { continue };
                     let holders = run.holders(&written);
-                    let allowed = 1 + holders + usize::from(run.may_count_lost_disk());
-                    assert!(copies <= allowed, "VIOLATION: {copies} copies of {written:?}");
-                    counted += usize::from(copies > 1);
+                    let is_excused = copies == holders + 2 && run.may_count_lost_disk();
+                    let exemptions = [(Exemption::LostCopy, is_excused)];
+                    let verdict = judge("a count is too high", copies <= holders + 1, exemptions);
+                    assert!(verdict.is_ok(), "VIOLATION: {copies} copies of {written:?}");
+                    counted += u64::from(copies > 1);
                     if is_over && copies > 1 && holders > 0 {
                         clients.shutdown().await;
                         run.destroy_the_writer(&written).await;
@@ -208,10 +211,8 @@ fn a_few_writers_count_no_copy_too_many() {
 #[test]
 #[ignore = "slow"]
 fn no_writer_counts_a_copy_too_many() {
-    let counted = many::play_seeds(4..40, play);
-    let total: usize = counted.iter().sum();
-    println!("{total} answers counted more than one copy");
-    assert!(total > 20 * counted.len(), "too little happened to prove anything");
+    const COUNTED: &str = "answers with more than one copy";
+    many::survey(4..40, |seed| [(COUNTED, play(seed))].into(), &[(COUNTED, 20.0)]);
 }
 
 /// A packet takes up to 5 ms, and a commit up to 4 ms.

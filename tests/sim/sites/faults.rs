@@ -257,7 +257,6 @@ fn act(
         {
             fleet.audit.count("clones");
             fleet.swap_disk(spare, copies.get(&of));
-            fleet.audit.copied.insert(fleet.installs[&of].join.id);
             fleet.install(spare, fleet.installs[&of].clone());
             return vec![(SECOND, Event::Start(spare))];
         }

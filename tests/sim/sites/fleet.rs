@@ -10,6 +10,7 @@ use kvs_cluster::site::{Hub, Site, SiteChange};
 use kvs_core::model::{CaHash, Header, HubAddress, Key, Prefix, SiteKey, SiteNumber, SiteScope};
 use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::Join;
+use kvs_exemptions::Exemption;
 use kvs_runtime::clock::{Clock, Source as _};
 use kvs_store::repair::repair;
 use kvs_store::{LostWrite, Store};
@@ -62,6 +63,8 @@ pub struct Fleet {
     /// Stops the clients and the thief.
     pub no_more: CancellationToken,
     has_clients: bool,
+    /// For each site, how many commits its disk had before each of its starts.
+    starts: BTreeMap<usize, Vec<usize>>,
 }
 
 impl Drop for Fleet {
@@ -90,9 +93,20 @@ impl Fleet {
         let world = World::new(plan);
         let audit = Audit::new(&world);
         let World { plan, common, nodes, rng, .. } = world;
-        let (installs, sites, hubs, no_more, has_clients) = Default::default();
-        let mut fleet =
-            Self { plan, common, nodes, audit, rng, installs, sites, hubs, no_more, has_clients };
+        let (installs, sites, hubs, no_more, has_clients, starts) = Default::default();
+        let mut fleet = Self {
+            plan,
+            common,
+            nodes,
+            audit,
+            rng,
+            installs,
+            sites,
+            hubs,
+            no_more,
+            has_clients,
+            starts,
+        };
         fleet.start_all();
         let has_formed = |fleet: &Self| {
             let all = || fleet.nodes.iter().filter_map(|node| node.up.as_ref());
@@ -151,7 +165,7 @@ impl Fleet {
 
     pub fn install(&mut self, slot: usize, install: Install) {
         if self.installs.iter().any(|(other, it)| *other != slot && it.join.id == install.join.id) {
-            self.audit.consistency.note_clone(install.join.id);
+            self.audit.note_clone(install.join.id);
         }
         self.audit.seats.insert(slot, Seat { id: install.join.id, scopes: vec![Arc::default()] });
         self.installs.insert(slot, install);
@@ -162,7 +176,7 @@ impl Fleet {
         let Some(up) = self.nodes[member].up.as_mut().filter(|up| up.serves()) else { return };
         let Join { name, id, .. } = self.installs[&site].join.clone();
         self.audit.granted.entry(id).or_default().extend(scope_in(&change));
-        self.audit.may_drop_early |= change.write.is_some() || change.quota_bytes.is_some();
+        self.audit.has_had_tight_quota |= change.quota_bytes.is_some_and(|it| it < AMPLE_BYTES);
         let (hub, store) = (self.hubs[&member].clone(), up.store.clone());
         up.spawn(async move {
             let _ = hub.put(&store, &name, SiteChange { is_new: Some(false), ..change }).await;
@@ -180,6 +194,7 @@ impl Fleet {
         }
         self.report(format!("node {slot} starts"));
         self.nodes[slot].disk.heal();
+        let commits = self.nodes[slot].disk.commits();
         if slot < self.plan.founders {
             assert!(self.nodes[slot].start(&self.common, &mut self.rng), "the disk is good");
             self.hubs
@@ -188,9 +203,26 @@ impl Fleet {
             self.start_site(slot);
         }
         if let Some(salvage) = self.nodes[slot].disk.take_loss() {
+            self.note_rollback(slot, salvage.lost.start.saturating_sub(1));
             self.audit.disk_replaced(slot, salvage.records, self.nodes[slot].disk.served_scope());
         }
+        if slot >= self.plan.founders {
+            self.starts.entry(slot).or_default().push(commits);
+        }
         self.start_clients_of(slot);
+    }
+
+    /// Whether a site's disk would forget one of its starts if it went back to so many `commits`.
+    /// Runs last for about a minute, so the site would then have started twice in a minute.
+    pub fn forgets_a_start(&self, slot: usize, commits: usize) -> bool {
+        self.starts.get(&slot).into_iter().flatten().any(|before| *before >= commits)
+    }
+
+    fn note_rollback(&mut self, slot: usize, commits: usize) {
+        if self.forgets_a_start(slot, commits) {
+            let site = self.installs[&slot].join.id;
+            self.audit.covered.entry(site).or_insert(Exemption::ForgottenStart);
+        }
     }
 
     fn start_site(&mut self, slot: usize) {
@@ -232,6 +264,9 @@ impl Fleet {
     /// repair leaves that could read nothing, since a new one would need a new join string.
     pub fn swap_disk(&mut self, slot: usize, disk: Option<&Disk>) {
         self.kill(slot);
+        if let Some(disk) = disk {
+            self.note_rollback(slot, disk.commits());
+        }
         let host = self.nodes[slot].disk.host.clone();
         let is_lost_by_site = disk.is_none() && slot >= self.plan.founders;
         let disk = disk.map_or_else(|| Disk::new(host.clone()), |disk| disk.copy(host.clone()));

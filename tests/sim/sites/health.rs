@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::http::Request;
 use kvs_cluster::site::{Health, SiteChange};
 use kvs_core::model::{ContentType, Key, SiteNumber};
+use kvs_exemptions::Exemption;
 use kvs_store::{Change, Lifetime, StorageError, Write};
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
@@ -171,8 +172,11 @@ async fn judge(fleet: &Fleet, slot: usize, fault: Option<Fault>, second: u32) {
         let view = hub.site(&format!("s{slot}")).await.expect("the disk is good");
         let worst = view.problems().into_iter().next().map(|(_, text)| text).unwrap_or_default();
         let is_true = match fault {
-            // Only a hub that has just started refuses a wrong clock, and it is right to say so.
-            None if second < MINUTE => view.health() > Health::Warning || worst.contains("clock"),
+            None if second < MINUTE => {
+                let exemptions = [(Exemption::UnsureHub, worst.contains("clock"))];
+                let is_well = view.health() > Health::Warning;
+                kvs_exemptions::judge("a healthy site has a warning", is_well, exemptions).is_ok()
+            }
             None => view.health() == Health::Good,
             Some(_) if second < MINUTE => true,
             Some(fault) => view.health() == Health::Failing && worst.contains(fault.words()),

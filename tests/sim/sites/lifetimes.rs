@@ -8,6 +8,7 @@
 use std::time::Duration;
 
 use kvs_core::model::{ContentType, Key, Prefix, Timestamp};
+use kvs_exemptions::{Exemption, judge};
 use kvs_runtime::clock::Source as _;
 use kvs_store::{Change, Lifetime, Write};
 use rand::rngs::StdRng;
@@ -28,8 +29,8 @@ const SLACK: Duration = Duration::from_secs(2);
 struct Value {
     key: Key,
     true_end: Timestamp,
-    /// The latest end that is acceptable. Each stop moves it, since a site may not know of downtime.
-    latest_end: Timestamp,
+    /// Whether the site has been off or paused since, and so may have missed some time.
+    has_missed_time: bool,
     /// Whether it has been seen to expire in due time.
     has_expired: bool,
     /// The promises allow an early end if the machine's clock was set while the site was stopped.
@@ -87,7 +88,7 @@ impl Shop {
         self.values.push(Value {
             key,
             true_end,
-            latest_end: true_end,
+            has_missed_time: false,
             has_expired: false,
             is_excused: false,
         });
@@ -101,7 +102,7 @@ impl Shop {
     /// Pauses the site's virtual machine. None of its clocks counts this time.
     fn pause(&mut self, span: Duration) {
         self.fleet.nodes[..SITE].iter().for_each(|node| node.clock.wake(span));
-        self.values.iter_mut().for_each(|value| value.latest_end = Timestamp::MAX);
+        self.values.iter_mut().for_each(|value| value.has_missed_time = true);
     }
 
     /// Restarts the site offline, and steps its machine's clock while it is stopped.
@@ -144,7 +145,7 @@ impl Shop {
         let step = self.site_time().since(before);
         for value in &mut self.values {
             // It starts from its last write, so the time since then is lost too.
-            value.latest_end = Timestamp::MAX;
+            value.has_missed_time = true;
             let left = value.true_end.since(now);
             let is_ended = left > 60 * SECOND + SLACK && left + SLACK < step;
             value.is_excused |= step > span + SLACK && !is_ended;
@@ -166,15 +167,15 @@ impl Shop {
             let is_live = is_live_on(SITE);
             let is_missed = !is_live || (is_connected && !is_live_on(0));
             let is_reported = reports.iter().any(|it| it.key == value.key);
-            let fault = if is_missed && truth.plus(SLACK) < value.true_end {
-                (!is_reported && !value.is_excused).then_some("has ended early, unreported")
-            } else if is_live && value.has_expired {
-                Some("is back")
-            } else {
-                (is_live && truth.minus(SLACK) > value.latest_end).then_some("has outlived its TTL")
-            };
-            if let Some(fault) = fault {
-                self.fleet.audit.violated(Some(&value.key), &format!("{} {fault}", value.key));
+            let is_early = is_missed && truth.plus(SLACK) < value.true_end && !is_reported;
+            let is_late = is_live && truth.minus(SLACK) > value.true_end;
+            let may_be_early = [(Exemption::SetWhileStopped, value.is_excused)];
+            let may_be_late = [(Exemption::SwitchedOff, value.has_missed_time)];
+            let verdict = judge("a value has ended early, unreported", !is_early, may_be_early)
+                .and(judge("a value is back", !(is_live && value.has_expired), []))
+                .and(judge("a value has outlived its TTL", !is_late, may_be_late));
+            if let Err(fault) = verdict {
+                self.fleet.audit.violated(Some(&value.key), &format!("{fault}: {}", value.key));
             }
             value.has_expired |= !is_live && truth.minus(60 * SECOND) > value.true_end;
         }

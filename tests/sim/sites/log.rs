@@ -150,9 +150,10 @@ impl Chain {
             Fault::Clone(_) | Fault::Restore(_) | Fault::Scope { .. } | Fault::Dismiss(_) => return,
             Fault::ClockStep { .. } if !self.has_wrong_clocks => return,
             Fault::Copy(at) if !self.fleet.up(at).is_some_and(Up::serves) => return,
-            Fault::SetBack(at) => {
-                agenda.copies.get(&at).map(|it| (at, Mishap::RolledBack { to: it.commits() }))
-            }
+            Fault::SetBack(at) => agenda.copies.get(&at).map(Disk::commits).map(|to| {
+                let forgets_a_start = self.fleet.forgets_a_start(at, to);
+                (at, Mishap::RolledBack { to, forgets_a_start })
+            }),
             Fault::Empty(at) | Fault::LoseCommits(at) => Some((at, Mishap::Lost)),
             _ => None,
         };
@@ -279,34 +280,28 @@ fn a_hub_that_cannot_read_its_sites_does_not_take_them_for_absent() {
 }
 
 #[test]
+fn a_consumer_that_moves_between_separated_members_is_told_of_a_replaced_computer() {
+    play(8_200_037);
+}
+
+#[test]
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
-    let outcomes = many::play_seeds(3..3 + SEEDS, |seed| play(seed).counts);
-    let mut counts = Counts::new();
-    for (kind, count) in outcomes.iter().flatten() {
-        *counts.entry(kind).or_default() += count;
-    }
-    println!("{counts:?}");
-    let seeds = outcomes.len() as u64;
-    let count_of = |kind| counts.get(kind).copied().unwrap_or_default();
-    for (kind, least) in [
-        ("entries consumed", 40 * seeds),
-        ("entries lost", seeds),
-        ("repeated deliveries", 2 * seeds),
-        ("late arrivals", seeds / 5),
-        ("counted gaps", seeds / 5),
-        ("gaps without an end", seeds / 2),
-        ("deliveries without an exemption", 10 * count_of("deliveries after an unknowable gap")),
-        ("claims in complete answers", 5 * seeds),
-        ("claims without an exemption", 15 * seeds),
-        ("claims while later writes were missing", 5 * seeds),
-        ("changes of hub", seeds / 2),
-        ("rollbacks", seeds / 3),
-        ("replaced machines", seeds / 3),
-    ] {
-        let count = count_of(kind);
-        assert!(seeds < SEEDS || count >= least, "too little happened: {count} times {kind:?}");
-    }
+    let wanted = [
+        ("entries consumed", 40.0),
+        ("entries lost", 1.0),
+        ("repeated deliveries", 2.0),
+        ("late arrivals", 0.2),
+        ("counted gaps", 0.2),
+        ("gaps without an end", 0.5),
+        ("claims", 15.0),
+        ("claims in complete answers", 5.0),
+        ("claims while later writes were missing", 5.0),
+        ("changes of hub", 0.5),
+        ("rollbacks", 0.33),
+        ("replaced machines", 0.33),
+    ];
+    many::survey(3..3 + SEEDS, |seed| play(seed).counts, &wanted);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use kvs_core::model::patch::{Patch, PatchOperation, Pointer};
 use kvs_core::model::{
     Condition, ContentType, Expected, Header, Key, Prefix, Receipt, TextPrefix, Timestamp, json,
 };
+use kvs_exemptions::{Exemption, Verdict, judge};
 use kvs_store::{
     Change, Entry, Lifetime, OperationResult, PatchChange, Store, Txn, TxnDone, Write, WriteError,
 };
@@ -80,7 +81,8 @@ pub struct Book {
     requests: u64,
     /// Requests with a uuid that any client may send again.
     repeatable: Vec<Request>,
-    pub may_expire_early: bool,
+    /// Why values may expire early, if they may.
+    pub early_expiry: Option<Exemption>,
     pub counts: Counts,
 }
 
@@ -93,7 +95,7 @@ impl Book {
             departures: Vec::new(),
             requests: 0,
             repeatable: Vec::new(),
-            may_expire_early: false,
+            early_expiry: None,
             counts: Counts::new(),
         }
     }
@@ -121,23 +123,30 @@ impl Book {
 
     /// Returns a key whose history is not linearizable, and describes that.
     pub fn find_violation(&self) -> Option<(Key, String)> {
-        let (key, calls) = self.histories().into_iter().find(|(_, it)| !is_linearizable(it))?;
+        let (key, calls) = self.calls.iter().find(|(key, _)| self.judge_history(key).is_err())?;
         let calls: Vec<_> = calls.iter().map(|call| format!("{call:?}")).collect();
-        Some((key, format!("no order explains\n{}", calls.join("\n"))))
+        Some((key.clone(), format!("no order explains\n{}", calls.join("\n"))))
     }
 
-    fn histories(&self) -> BTreeMap<Key, Vec<Call>> {
-        let mut histories = self.calls.clone();
-        for (key, calls) in &mut histories {
-            for call in calls.iter_mut().filter(|call| self.spans_recovery(key, call)) {
-                (call.response, call.ended) = (Response::InDoubt, Duration::MAX);
-            }
-            calls.retain(|call| call.operation != Operation::Get || call.ended < Duration::MAX);
-            for call in calls.iter_mut().filter(|_| self.may_expire_early) {
-                call.lifetime = call.lifetime.map(|_| Duration::ZERO);
-            }
+    /// Relaxes a key's history one exemption at a time, until it is linearizable.
+    fn judge_history(&self, key: &Key) -> Verdict {
+        let mut calls = self.calls[key].clone();
+        let is_explained = |calls: &[Call]| {
+            let counts =
+                |call: &&Call| call.operation != Operation::Get || call.ended < Duration::MAX;
+            is_linearizable(&Vec::from_iter(calls.iter().filter(counts).copied()))
+        };
+        let holds = is_explained(&calls);
+        for call in calls.iter_mut().filter(|call| self.spans_recovery(key, call)) {
+            (call.response, call.ended) = (Response::InDoubt, Duration::MAX);
         }
-        histories
+        let is_from_recovery = !holds && is_explained(&calls);
+        for call in &mut calls {
+            call.lifetime = call.lifetime.map(|_| Duration::ZERO);
+        }
+        let early_expiry = self.early_expiry.map(|it| (it, !holds && is_explained(&calls)));
+        let exemptions = [(Exemption::Recovery, is_from_recovery)].into_iter().chain(early_expiry);
+        judge("a strong key is not linearizable", holds, exemptions)
     }
 
     /// Returns the group for one more request.

@@ -1,22 +1,13 @@
 //! Judges a history of appends, deliveries and claims of completeness.
 //!
 //! The checker learns of writes from the commits of their origins. It reads no cursor and no context,
-//! and takes the order of a writer's entries from those commits, not from their ids. It exempts only
-//! what a member cannot know:
-//!
-//! - an acknowledgement that has not reached it;
-//! - an entry that its writer has forgotten in a rollback, unless the member has it;
-//! - a writer's data directories before the first one of which it has seen an entry;
-//! - a writer's first runs, if it has none of their entries and lacks the one that names them;
-//! - the order of two entries with a rollback or a lost disk between them, if clocks were wrong.
-//!
-//! A claim of completeness may pass over an accepted loss, and over a write that a rollback has erased
-//! and that no member had at the claimed time. It may also pass over a write that a site made after a
-//! rollback, if the site has reported it as lost.
+//! and takes the order of a writer's entries from those commits, not from their ids.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvs_core::model::{Content, Header, Key, Version};
+use kvs_exemptions::{Exemption, judge};
 use tokio::time::Instant;
 use uuid::Uuid;
 
@@ -66,10 +57,10 @@ struct Write {
     is_given: bool,
     is_told_missing: bool,
     is_acked: bool,
-    /// Whether its node has had it from a disk that was rolled back or damaged.
+    /// Whether some node has had it from a disk that was rolled back or damaged.
     is_restored: bool,
-    /// Whether its dot may lie below a floor from before a rollback.
-    follows_rollback: bool,
+    /// Whether its disk had forgotten a start, so that its dot may lie below that start's floor.
+    may_be_covered: bool,
 }
 
 /// The last record of a key on a disk. It stays when the node drops the record.
@@ -85,7 +76,7 @@ struct Held {
 #[derive(Default)]
 struct Disk {
     directory: usize,
-    was_rolled_back: bool,
+    has_forgotten_a_start: bool,
     held: BTreeMap<Key, Held>,
 }
 
@@ -103,8 +94,10 @@ pub struct Checker {
     logs: BTreeMap<String, Vec<usize>>,
     /// The entries that some member has deleted.
     deleted: BTreeSet<Key>,
-    /// The keys that have a lost-write report in the end.
-    reported: BTreeSet<Key>,
+    /// The writes that have a lost-write report in the end.
+    reported: BTreeSet<(Key, Uuid)>,
+    /// The breach that each write has been checked for, and whether it was free of that.
+    judged: RefCell<BTreeSet<(&'static str, usize, bool)>>,
     /// Each writer's latest delivery that was not late: which request, and which entry.
     latest: BTreeMap<String, ((usize, usize), usize)>,
     counts: Counts,
@@ -112,7 +105,7 @@ pub struct Checker {
 
 impl Checker {
     pub fn new(members: usize, has_wrong_clocks: bool) -> Self {
-        let (disks, writes, ids, entries, logs, deleted, reported, latest, counts) =
+        let (disks, writes, ids, entries, logs, deleted, reported, judged, latest, counts) =
             Default::default();
         let now = 0;
         Self {
@@ -126,6 +119,7 @@ impl Checker {
             logs,
             deleted,
             reported,
+            judged,
             latest,
             counts,
         }
@@ -134,8 +128,8 @@ impl Checker {
     /// Judges a history that ends when all faults have healed and the log is drained.
     pub fn check(mut self, events: &[Event]) -> Result<Counts, Breach> {
         for event in events {
-            if let Event::Reported(key) = event {
-                self.reported.insert(key.clone());
+            if let Event::Reported(key, uuid) = event {
+                self.reported.insert((key.clone(), *uuid));
             }
         }
         for (now, event) in events.iter().enumerate() {
@@ -144,10 +138,14 @@ impl Checker {
             verdict.map_err(|breach| Breach { event: Some(now), ..breach })?;
         }
         for &entry in self.entries.values() {
-            let Write { key, slot, is_given, .. } = &self.writes[entry];
-            let is_kept = self.has(*slot, entry) && !self.is_only_reported(entry);
-            let has_survived = self.has_reached_a_member(entry) || is_kept;
-            require(*is_given || !has_survived, key, "an entry was never delivered")?;
+            let Write { slot, is_given, .. } = &self.writes[entry];
+            let has_arrived = self.has_reached_a_member(entry);
+            let is_due = has_arrived || self.has(*slot, entry);
+            let is_reported = !has_arrived && self.is_only_reported(entry);
+            let exemptions =
+                [(Exemption::ForgottenStart, is_reported), (Exemption::UnsentWrite, !is_due)];
+            self.judge(entry, "an entry was never delivered", *is_given, exemptions)?;
+            self.check_report(entry)?;
             *self
                 .counts
                 .entry(if *is_given { "entries consumed" } else { "entries lost" })
@@ -158,6 +156,21 @@ impl Checker {
 
     fn count(&mut self, kind: &'static str) {
         *self.counts.entry(kind).or_default() += 1;
+    }
+
+    /// Counts a write only once, since every later delivery or claim passes over the same loss.
+    fn judge<const N: usize>(
+        &self,
+        write: usize,
+        breach: &'static str,
+        holds: bool,
+        exemptions: [(Exemption, bool); N],
+    ) -> Verdict {
+        if self.judged.borrow_mut().insert((breach, write, holds)) {
+            let _ = judge(breach, holds, exemptions);
+        }
+        let is_excused = exemptions.iter().any(|(_, applies)| *applies);
+        require(holds || is_excused, &self.writes[write].key, breach)
     }
 
     fn follow(&mut self, event: &Event) -> Verdict {
@@ -173,7 +186,7 @@ impl Checker {
                 for (key, header) in records {
                     self.hold(*slot, key, header, *at);
                     if let Some(&write) = self.ids.get(&(key.clone(), header.version.uuid)) {
-                        self.writes[write].is_restored |= self.writes[write].slot == *slot;
+                        self.writes[write].is_restored = true;
                     }
                 }
             }
@@ -189,7 +202,7 @@ impl Checker {
                     write.is_written_off = write.directory < directory;
                 }
             }
-            Event::Reported(key) => self.check_report(key)?,
+            Event::Reported(..) => {}
         }
         Ok(())
     }
@@ -229,7 +242,7 @@ impl Checker {
             is_told_missing: false,
             is_acked: false,
             is_restored: false,
-            follows_rollback: self.disks.entry(slot).or_default().was_rolled_back,
+            may_be_covered: self.disks.entry(slot).or_default().has_forgotten_a_start,
         });
         let Some((writer, ..)) = parse(key.as_str()) else { return Ok(()) };
         require(self.entries.insert(key.clone(), index).is_none(), key, "an id has two values")?;
@@ -248,8 +261,8 @@ impl Checker {
     fn change_disk(&mut self, slot: usize, mishap: Mishap) {
         let (disk, made) = (self.disks.entry(slot).or_default(), self.writes.len());
         disk.held.clear();
-        disk.was_rolled_back = mishap != Mishap::Lost;
-        if let Mishap::RolledBack { to } = mishap {
+        if let Mishap::RolledBack { to, forgets_a_start } = mishap {
+            disk.has_forgotten_a_start |= forgets_a_start;
             let is_undone = |it: &&mut Write| {
                 (it.slot, it.directory) == (slot, disk.directory) && it.commit > to
             };
@@ -258,6 +271,7 @@ impl Checker {
             }
         } else {
             disk.directory += 1;
+            disk.has_forgotten_a_start = false;
         }
     }
 
@@ -287,7 +301,8 @@ impl Checker {
 
     /// Whether a floor from before a rollback may have turned this write into a lost-write report.
     fn is_only_reported(&self, write: usize) -> bool {
-        self.writes[write].follows_rollback && self.reported.contains(&self.writes[write].key)
+        let Write { key, version, may_be_covered, .. } = &self.writes[write];
+        *may_be_covered && self.reported.contains(&(key.clone(), version.uuid))
     }
 
     fn has_reached_a_member(&self, write: usize) -> bool {
@@ -303,7 +318,9 @@ impl Checker {
     }
 
     fn must_follow(&self, later: usize, earlier: usize) -> bool {
-        self.descends(later, earlier) || (earlier < later && !self.has_wrong_clocks)
+        let run = |it: usize| parse(self.writes[it].key.as_str()).map(|(_, run, _)| run);
+        let may_overtake = self.has_wrong_clocks && run(later) < run(earlier);
+        self.descends(later, earlier) || (earlier < later && !may_overtake)
     }
 
     fn give(&mut self, delivery: &Delivery) -> Verdict {
@@ -346,76 +363,78 @@ impl Checker {
             let is_cause = |it: &usize| self.writes[*it].is_acked && !self.must_follow(entry, *it);
             return require(log.iter().any(is_cause), id, "an entry is late without a cause");
         }
-        for &later in log.iter().filter(|it| self.must_follow(**it, entry)) {
-            let held = self.held(*member, later);
-            let is_passed = held.is_some_and(|it| it.write.is_none() && it.since < *asked);
-            require(!is_passed, id, "an entry is out of order, and not marked as late")?;
-        }
+        let is_passed = |later: &&usize| {
+            let held = self.held(*member, **later);
+            **later > entry && held.is_some_and(|it| it.write.is_none() && it.since < *asked)
+        };
+        let passed: Vec<_> = log.iter().filter(is_passed).collect();
+        let exemptions =
+            [(Exemption::SlowNewRun, !passed.iter().any(|it| self.must_follow(**it, entry)))];
+        self.judge(
+            entry,
+            "an entry is out of order, and not marked as late",
+            passed.is_empty(),
+            exemptions,
+        )?;
         let (writer, page) = (parse(id.as_str()).expect("an id").0.to_owned(), (*member, *asked));
         let before = self.latest.insert(writer, (page, entry));
-        let is_swapped =
-            before.is_some_and(|(its_page, it)| its_page == page && self.must_follow(it, entry));
-        require(!is_swapped, id, "a page is out of order")
+        let is_swapped = before.is_some_and(|(its_page, it)| its_page == page && it > entry);
+        let exemptions =
+            [(Exemption::SlowNewRun, before.is_some_and(|(_, it)| !self.must_follow(it, entry)))];
+        self.judge(entry, "a page is out of order", !is_swapped, exemptions)
     }
 
     /// Checks that the consumer has had each earlier entry, or has been told that it is missing.
-    fn check_gaps(&mut self, delivery: &Delivery, entry: usize, log: &[usize]) -> Verdict {
+    fn check_gaps(&self, delivery: &Delivery, entry: usize, log: &[usize]) -> Verdict {
         let is_known =
             |it: usize| self.held(delivery.member, it).is_some_and(|it| it.since < delivery.asked);
         let directory = self.writes[entry].directory;
         let first_known =
             log.iter().filter(|it| is_known(**it)).map(|it| self.writes[*it].directory).min();
-        let mut is_exempt = false;
-        for &earlier in log.iter().filter(|it| **it < entry) {
+        for &earlier in log.iter().filter(|it| **it <= entry) {
             let Write { key, undone, is_given, is_told_missing, .. } = &self.writes[earlier];
-            if *is_given || *is_told_missing {
-                continue;
-            }
+            let is_told = earlier == entry || *is_given || *is_told_missing;
             let knows_the_past = first_known
                 .is_some_and(|it| it < directory && it <= self.writes[earlier].directory);
-            let can_be_known = is_known(earlier) || (knows_the_past && undone.is_none());
             // Only the first entry of a run names the run before it.
             let (_, run, _) = parse(key.as_str()).expect("an id");
-            let is_traceable = log
-                .iter()
-                .filter(|it| **it == entry || is_known(**it))
-                .any(|it| *it < earlier || self.writes[*it].key.as_str().contains(run));
-            let is_due = (self.descends(entry, earlier) && is_traceable)
-                || (self.must_follow(entry, earlier) && can_be_known);
-            require(!is_due, key, "a gap was passed in silence")?;
-            is_exempt = true;
+            let is_traceable = is_told
+                || log
+                    .iter()
+                    .filter(|it| **it == entry || is_known(**it))
+                    .any(|it| *it < earlier || self.writes[*it].key.as_str().contains(run));
+            let (descends, is_unknown) = (self.descends(entry, earlier), !is_known(earlier));
+            let exemptions = [
+                (
+                    Exemption::FirstRuns,
+                    descends && !is_traceable && (!knows_the_past || undone.is_some()),
+                ),
+                (Exemption::ErasedByRollback, !descends && is_unknown && undone.is_some()),
+                (Exemption::FirstComputer, !descends && is_unknown && !knows_the_past),
+                (Exemption::SlowNewRun, !self.must_follow(entry, earlier)),
+            ];
+            self.judge(earlier, "a gap was passed in silence", is_told, exemptions)?;
         }
-        self.count(if is_exempt {
-            "deliveries after an unknowable gap"
-        } else {
-            "deliveries without an exemption"
-        });
         Ok(())
     }
 
-    fn check_report(&mut self, key: &Key) -> Verdict {
+    fn check_report(&self, entry: usize) -> Verdict {
+        let Write { key, version, is_acked, is_restored, .. } = &self.writes[entry];
         // A site rightly reports an entry that the members have lost with a disk.
-        let is_consumed = |it: &usize| self.writes[*it].is_acked && self.has_reached_a_member(*it);
-        let Some(entry) = self.entries.get(key).copied().filter(is_consumed) else { return Ok(()) };
+        let is_consumed = *is_acked && self.has_reached_a_member(entry);
+        let holds = !is_consumed || !self.reported.contains(&(key.clone(), version.uuid));
         // To a restored disk the entry looks unsent, and its tombstone may be gone by then.
-        require(
-            self.writes[entry].is_restored,
-            key,
-            "an acknowledged entry is reported as a lost write",
-        )?;
-        self.count("reports of entries that a restored disk took for unsent");
-        Ok(())
+        let exemptions = [(Exemption::RestoredEntry, *is_restored)];
+        self.judge(entry, "an acknowledged entry is reported as a lost write", holds, exemptions)
     }
 
     fn check_claim(&mut self, &Claim { member, site, until, is_of_all }: &Claim) -> Verdict {
-        let (mut is_exempt, mut is_close) = (false, false);
+        let mut is_close = false;
         for (index, write) in self.writes.iter().enumerate().filter(|(_, it)| it.slot == site) {
             // A member that was away may learn of a delete without ever storing a record.
-            if self.has(member, index) || self.deleted.contains(&write.key) {
-                continue;
-            }
+            let has_it = self.has(member, index) || self.deleted.contains(&write.key);
             if write.at >= until {
-                is_close = true;
+                is_close |= !has_it;
                 continue;
             }
             // Only the answer as a whole speaks for what the other members had by then.
@@ -423,19 +442,14 @@ impl Checker {
                 |it| self.has(it, index) && self.held(it, index).is_some_and(|it| it.at < until);
             let is_erased =
                 write.undone.is_some() && !(is_of_all && (0..self.members).any(had_arrived));
-            let is_reported = self.is_only_reported(index);
-            require(
-                is_erased || is_reported || write.is_written_off,
-                &write.key,
-                "complete was said too early",
-            )?;
-            is_exempt = true;
+            let exemptions = [
+                (Exemption::AcceptedLoss, write.is_written_off),
+                (Exemption::ErasedByRollback, is_erased),
+                (Exemption::ForgottenStart, self.is_only_reported(index)),
+            ];
+            self.judge(index, "complete was said too early", has_it, exemptions)?;
         }
-        self.count(if is_exempt {
-            "claims that pass over a loss"
-        } else {
-            "claims without an exemption"
-        });
+        self.count("claims");
         if is_of_all {
             self.count("claims in complete answers");
         }

@@ -106,7 +106,8 @@ impl Office {
     pub async fn read_reports(&self, member: usize) {
         let page = self.get(member, format!("/superseded/{PREFIX}?limit=1000")).await;
         for report in list(&page.expect("all is well")["items"]) {
-            self.history.add(Event::Reported(key(&report["key"])));
+            let uuid = serde_json::from_value(report["lost"]["uuid"].clone()).expect("a uuid");
+            self.history.add(Event::Reported(key(&report["key"]), uuid));
         }
     }
 

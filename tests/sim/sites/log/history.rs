@@ -4,12 +4,13 @@ use std::sync::{Arc, Mutex};
 
 use kvs_core::model::{Header, Key};
 use tokio::time::Instant;
+use uuid::Uuid;
 
 /// What has happened to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mishap {
     /// It is as it was after this commit, and its node cannot tell.
-    RolledBack { to: usize },
+    RolledBack { to: usize, forgets_a_start: bool },
     /// It is new, or was damaged. Either begins a new data directory.
     Lost,
 }
@@ -73,8 +74,8 @@ pub enum Event {
     Accepting {
         site: usize,
     },
-    /// A member lists a lost-write report about this key.
-    Reported(Key),
+    /// A member lists a lost-write report about this write.
+    Reported(Key, Uuid),
 }
 
 #[derive(Clone, Default)]

@@ -1,16 +1,18 @@
 //! Shows that the checker is not blind, by planting faults in the histories of real runs.
 
-use kvs_core::model::{Content, Key};
+use kvs_core::model::{Content, Header, Key};
+use tokio::time::Instant;
+use uuid::Uuid;
 
 use super::checker::{Checker, is_entry};
-use super::history::{Delivery, Event};
+use super::history::{Delivery, Event, Mishap};
 use super::{Run, SEEDS, play};
 use crate::sites::SECOND;
 
 type Plant = fn(&mut Vec<Event>);
 
 /// Each fault, and what the checker has to say about it.
-const FAULTS: [(Plant, &str); 13] = [
+const FAULTS: [(Plant, &str); 14] = [
     (withhold_the_last_entry, "an entry was never delivered"),
     (
         |it| deliveries(it).for_each(|it| it.is_late = false),
@@ -35,6 +37,7 @@ const FAULTS: [(Plant, &str); 13] = [
     ),
     (|it| claim_a_second_more(it), "complete was said too early"),
     (|it| it.retain(|it| !matches!(it, Event::Accepting { .. })), "complete was said too early"),
+    (withhold_and_report_after_an_ordinary_rollback, "an entry was never delivered"),
     (report_a_consumed_entry, "an acknowledged entry is reported as a lost write"),
 ];
 
@@ -96,9 +99,38 @@ fn claim_a_second_more(events: &mut [Event]) {
     }
 }
 
+/// Returns the node that has made an entry, when it did, and the entry's uuid.
+fn origin(events: &[Event], id: &Key) -> (usize, Instant, Uuid) {
+    let first = events.iter().find_map(|event| {
+        let Event::Stored { slot, at, records, .. } = event else { return None };
+        let (_, header) = records.iter().find(|(key, _)| key == id)?;
+        Some((*slot, *at, header.version.uuid))
+    });
+    first.expect("some node has stored it")
+}
+
 fn report_a_consumed_entry(events: &mut Vec<Event>) {
     let id = last_id(events);
-    events.push(Event::Reported(id));
+    let (.., uuid) = origin(events, &id);
+    events.push(Event::Reported(id, uuid));
+}
+
+/// No member gets the last entry, which its site turns into a report after a rollback that cannot
+/// explain that.
+fn withhold_and_report_after_an_ordinary_rollback(events: &mut Vec<Event>) {
+    let id = last_id(events);
+    let (slot, at, uuid) = origin(events, &id);
+    withhold_the_last_entry(events);
+    events.retain(|event| !matches!(event, Event::Complete(_)));
+    for event in events.iter_mut() {
+        if let Event::Stored { slot: holder, records, .. } = event {
+            let is_original = |header: &Header| *holder == slot && header.version.uuid == uuid;
+            records.retain(|(key, header)| *key != id || is_original(header));
+        }
+    }
+    let mishap = Mishap::RolledBack { to: usize::MAX, forgets_a_start: false };
+    events.insert(0, Event::Changed { slot, mishap, at, records: Vec::new() });
+    events.push(Event::Reported(id, uuid));
 }
 
 #[test]
