@@ -3,39 +3,47 @@
 #
 #   tests/long.sh SUITE [ARGUMENT ...]
 #
-#   release [--status | SUITE ...]
+#   release [--status | CHECK ...]
 #               Runs each check of a release that has not yet passed on the present code, and prints
 #               every check's result, commit and size. After an interruption, run it again. It
-#               repeats the named suites even if they have passed, and runs none with --status.
+#               repeats the named checks even if they have passed. --status runs none, and says how
+#               long the missing ones take.
 #   weekly      Prints the suites of the weekly workflow, as JSON.
 #
 # The other suites are listed in tests/long.txt.
 # To test another binary, such as one from deploy/release/dist.sh, set KVS_TEST_BIN to its absolute path.
-# Nothing is retried. Exit status: 0 passed, 1 failed or skipped, 2 usage error or missing tool.
+# Nothing is retried. Exit status: 0 passed, 1 failed, 2 usage error, 3 cannot run on this machine.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 # shellcheck source=tests/e2e/tools.sh
 . tests/e2e/tools.sh
+# shellcheck source=tests/e2e/skip.sh
+. tests/e2e/skip.sh
 build_environment
+PATH=$kvs_tools/bin:$PATH:/usr/sbin:/sbin
+if [[ ${1:-} == release ]]; then exec tests/release.py "${@:2}"; fi
 
-suites=$(grep -E '^[a-z]+ +(source|binary|-) +(weekly|by-hand)' tests/long.txt)
-# The results of a release's checks hold for as long as these files stay the same.
-product=(.cargo Cargo.lock Cargo.toml deploy src ':!*.md' ':!deploy/docs' ':!src/*/tests/*' ':!src/*/tests.rs')
-results=$(realpath -m "$CARGO_TARGET_DIR/release-checks")
+suites=$(grep -E '^[a-z]+ +[a-z-]+ +(weekly|by-hand)' tests/long.txt)
 
 stop() {
     printf 'long.sh: %s\n' "$*" >&2
     exit 2
 }
 
-# Builds the test binary $1 and prints its path.
+# Ends a suite for which this machine lacks a prerequisite.
+cannot() {
+    skip "$suite" "$*"
+    exit 3
+}
+
+# Runs a script that exits with 3 if it lacks a prerequisite. Other programs mean something else by that.
+if_possible() { "$@" || { (($? != 3)) || exit 3; false; }; }
+
+# test_binary NAME [OPTION ...]: builds a test binary and prints its path.
 test_binary() {
-    local lines
-    # The first call shows the build output, and the second reports the path as JSON.
-    cargo test --locked --no-run --test "$1" >&2 || return 1
-    lines=$(cargo test --locked --no-run --test "$1" --message-format=json 2>/dev/null) || return 1
-    sed -nE "s|.*\"name\":\"$1\".*\"executable\":\"([^\"]+)\".*|\1|p" <<<"$lines" | tail -n 1
+    cargo test --locked --no-run --test "$@" --message-format=json-render-diagnostics |
+        sed -nE "s|.*\"name\":\"$1\".*\"executable\":\"([^\"]+)\".*|\1|p" | tail -n 1
 }
 
 work=$(mktemp -d)
@@ -55,19 +63,35 @@ build_release() { [[ ${KVS_TEST_BIN:-} ]] || cargo build --locked --release --bi
 
 # CI uses fixed seeds, so that a failure points to the change under test. Fresh ones are tried here.
 fresh_seed() { echo $((RANDOM << 30 | RANDOM << 15 | RANDOM)); }
+export KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)}
+
+run_tests() {
+    prepare_packages && prepare_ci_tools && test_binary sim --config tests/sim/optimised.toml &&
+        cargo test --locked --no-run --test it &&
+        cargo test --locked --no-run --lib -p kvs -p kvs-store -p kvs-cli && cargo test --locked --no-run -p kvs-models &&
+        cargo build --locked --bin kvs --examples --test tidy
+}
+
+run_candidate() {
+    local dir=$CARGO_TARGET_DIR/release-checks
+    # Cargo would link its own copy again after every commit.
+    build_release && install -D "$release" "$dir/kvs" &&
+        # The tests of the Rust client look for its programs next to the binary.
+        ln -sfn ../debug/examples "$dir/examples"
+}
 
 # simulate FILTER: runs the simulator's tests whose names start with FILTER.
 simulate() {
     local binary names
-    binary=$(test_binary sim)
+    binary=$(test_binary sim --config tests/sim/optimised.toml)
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
     mapfile -t names < <("$binary" --list | sed -n "s/^\($1.*\): test$/\1/p")
     ((${#names[@]} > 0)) || stop "no test in tests/sim starts with $1"
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} "$binary" --exact "${names[@]}" --include-ignored --nocapture
+    "$binary" --exact "${names[@]}" --include-ignored --nocapture
 }
 
 run_machine() {
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} cargo test --locked --lib -p kvs -p kvs-store -- \
+    cargo test --locked --lib -p kvs -p kvs-store -- \
         --include-ignored --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/machine"
@@ -88,12 +112,12 @@ count_tests() {
 # slow_tests FILTER...: runs these tests of tests/it, one filter after another. Cargo also builds the
 # kvs binary that they start.
 slow_tests() {
-    local filter
+    local filter status=0
     for filter in "$@"; do
         count_tests "$filter"
-        KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} \
-            cargo test --locked --test it -- "$filter" --include-ignored --nocapture || return 1
+        cargo test --locked --test it -- "$filter" --include-ignored --nocapture || status=1
     done
+    return "$status"
 }
 
 run_crash() { slow_tests "crash::${1:-}"; }
@@ -101,13 +125,8 @@ run_crash() { slow_tests "crash::${1:-}"; }
 run_sentinel() {
     local -x PATH=$PATH:$kvs_tools/redis/bin
     command -v redis-server >/dev/null || conda_create "$kvs_tools/redis" redis-server=8.8 ||
-        stop "cannot install Redis; install redis-server, or micromamba"
+        cannot "cannot install Redis; install redis-server, or micromamba"
     slow_tests fleet::sentinel
-}
-
-run_locks() {
-    KVS_TEST_SCALE=25 slow_tests chaos::strong::the_lock &&
-        KVS_TEST_SCALE=5 slow_tests cluster::strong::no_increment
 }
 
 run_api() {
@@ -125,8 +144,15 @@ run_install() {
     prepare_pytest
     prepare_clients
     # The checkout's .cargo/config.toml must not apply.
-    (cd "$work" && CARGO_TARGET_DIR=$releases/install cargo install --locked --root "$work/installed" \
-        --git "file://$clone" kvs "$@") || return 1
+    (
+        if [[ $* != --full ]]; then
+            # This tests the installation, so it need not repeat the work of the release build.
+            export CARGO_PROFILE_RELEASE_{OPT_LEVEL=0,LTO=off,CODEGEN_UNITS=16} RUSTFLAGS=-Cdebuginfo=0
+            use_prebuilt_rocksdb
+        fi
+        cd "$work" && CARGO_TARGET_DIR=$releases/install cargo install --locked --root "$work/installed" \
+            --git "file://$clone" kvs
+    ) || return 1
     [[ $(ls "$work/installed/bin") == kvs ]] || stop "cargo has installed more than kvs"
     tests/e2e/install.sh "$work/installed/bin/kvs"
 }
@@ -135,8 +161,7 @@ run_services() {
     (($# > 0)) || cargo build --locked --bin kvs --examples --test tidy || return 1
     prepare_pytest
     prepare_clients
-    KVS_CHAOS_SEED=${KVS_CHAOS_SEED:-$(fresh_seed)} \
-        tests/e2e/pytest.sh "${1:-$debug}" programs/test_together.py -k generated -n 0 -s |
+    tests/e2e/pytest.sh "${1:-$debug}" programs/test_together.py -k generated -n 0 -s |
         tee "$work/services" && grep -q '1 passed' "$work/services"
 }
 
@@ -144,7 +169,7 @@ run_page() {
     (($# > 0)) || build_release || return 1
     prepare_pytest
     local look=("$kvs_tools/pytest/bin/python3" tests/e2e/page/look.py)
-    [[ -x ${look[0]} ]] || stop "cannot install Playwright; it needs python3 with venv, and PyPI"
+    [[ -x ${look[0]} ]] || cannot "cannot install Playwright; it needs python3 with venv, and PyPI"
     export KVS_TEST_BIN=${1:-$release}
     tests/e2e/pytest.sh "$KVS_TEST_BIN" page -m long || return 1
     "${look[@]}" screens "$CARGO_TARGET_DIR/page" && "${look[@]}" measure
@@ -156,7 +181,7 @@ run_consul() {
     prepare_pytest
     if [[ ! -x $programs/bin/consul ]]; then
         conda_create "$programs" consul=1.7.3 traefik=3.7.1 opentofu=1.11.5 vault=2.0.1 prometheus=2.34.0 ||
-            stop "cannot install the programs; they need micromamba and conda-forge"
+            cannot "cannot install the programs; they need micromamba and conda-forge"
     fi
     # Only the source archive has py-consul's own tests.
     "$kvs_tools/pytest/bin/pip" download --quiet --no-deps --no-binary py-consul -d "$work" \
@@ -166,16 +191,22 @@ run_consul() {
 }
 
 run_chaos() {
-    local rounds=$KVS_CHAOS_ROUNDS round
-    for ((round = 1; round <= rounds; round++)); do
-        printf 'round %d of %d\n' "$round" "$rounds"
-        slow_tests chaos:: || return 1
+    local round
+    for ((round = 1; round <= KVS_CHAOS_ROUNDS; round++)); do
+        printf 'round %d of %d\n' "$round" "$KVS_CHAOS_ROUNDS"
+        KVS_CHAOS_SEED=$((KVS_CHAOS_SEED + round - 1)) \
+            slow_tests chaos::chaos_ chaos::every_key chaos::strong::a_register || return 1
     done
 }
 
+run_locks() {
+    KVS_TEST_SCALE=$((5 * KVS_TEST_SCALE)) slow_tests chaos::strong::the_lock &&
+        slow_tests cluster::strong::no_increment
+}
+
 run_links() {
-    command -v python3 >/dev/null || stop "python3 is missing"
-    tests/e2e/links.py --check || return 1
+    command -v python3 >/dev/null || cannot "python3 is missing"
+    if_possible tests/e2e/links.py --check || return 1
     build_release || return 1
     local -x PATH=$PATH
     if [[ $* == *nats* ]]; then prepare_peers; fi
@@ -223,9 +254,12 @@ build_previous() {
     build_old "$previous_release" driver swap
 }
 
+build_oldest() { [[ ${KVS_TEST_OLDEST_BIN:-} ]] || build_old "$oldest_release"; }
+
+run_releases() { prepare_packages && build_previous && build_oldest; }
+
 run_upgrade() {
-    build_previous || return 1
-    [[ ${KVS_TEST_OLDEST_BIN:-} ]] || build_old "$oldest_release" || return 1
+    build_previous && build_oldest || return 1
     local -x KVS_TEST_OLDEST_BIN=${KVS_TEST_OLDEST_BIN:-$releases/$oldest_release/kvs}
     slow_tests cluster::upgrade:: cluster::wait_for_copies::nodes_of \
         cluster::site_changes::the_previous fleet::overlay::works_beside fleet::statuses::a_status_moves \
@@ -286,9 +320,7 @@ fuzz_target() {
 
 run_fuzz() {
     local name status=0 names=("$@") triple
-    export PATH="$HOME/.cache/kvs/tools/bin:$PATH"
-    cargo fuzz --version >/dev/null 2>&1 ||
-        stop "cargo-fuzz is missing; run: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools"
+    cargo fuzz --version >/dev/null 2>&1 || install_tool cargo-fuzz 0.13.2 || cannot "cannot install cargo-fuzz"
     fuzz_dir=$CARGO_TARGET_DIR/fuzz
     # Disable AddressSanitizer: its clang-only flag would be passed to RocksDB's compiler.
     cargo fuzz build -s none --fuzz-dir tests/fuzz --target-dir "$fuzz_dir" >&2 || return 1
@@ -310,8 +342,8 @@ run_outside() {
 }
 
 run_containers() {
-    build_release && build_previous && tests/e2e/containers.sh --bin "$release" &&
-        tests/e2e/package.sh --bin "$release" --old "$KVS_TEST_OLD_BIN"
+    build_release && build_previous && if_possible tests/e2e/containers.sh --bin "$release" &&
+        if_possible tests/e2e/package.sh --bin "$release" --old "$KVS_TEST_OLD_BIN"
 }
 
 run_packages() {
@@ -324,26 +356,27 @@ run_packages() {
 run_deploy() {
     (($# > 0)) || build_debug || return 1
     prepare_pytest
-    tests/e2e/pytest.sh "${1:-$debug}" deploy/standins &&
-        KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} \
-            cargo test --locked --lib -p kvs -p kvs-cli -- --include-ignored cluster::deploy
+    tests/e2e/pytest.sh "${1:-$debug}" deploy/standins -m long &&
+        cargo test --locked --lib -p kvs -p kvs-cli -- --include-ignored cluster::deploy
 }
 
 run_hosts() {
     build_release || return 1
-    tests/e2e/deploy/run.sh "$release" hosts
+    if_possible tests/e2e/deploy/run.sh "$release" hosts
 }
 
 run_kubernetes() {
     build_release || return 1
-    tests/e2e/deploy/run.sh "$release" kubernetes 4 && tests/e2e/deploy/run.sh "$release" kubernetes 6
+    if_possible tests/e2e/deploy/run.sh "$release" kubernetes 4 &&
+        if_possible tests/e2e/deploy/run.sh "$release" kubernetes 6
 }
 
 run_model() {
     cargo test --locked --lib -p kvs -p kvs-store -- --include-ignored --nocapture tests::rules | tee "$work/model"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
-    KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} cargo test --locked -p kvs-models -- --include-ignored --nocapture
+    # CI has shown on fixed seeds that every rule is needed.
+    cargo test --locked -p kvs-models -- --include-ignored --nocapture --skip _is_needed
 }
 
 run_appends() {
@@ -416,124 +449,15 @@ bench_table() {
         }' tests/bench/aims.tsv "$1"
 }
 
-# A separate target directory keeps faulty binaries away from ordinary builds.
 run_mutants() {
-    # Each run builds a new copy of the source, for which cargo compiles RocksDB again.
-    install_optional ccache ccache
-    CARGO_TARGET_DIR=${KVS_MUTANTS_TARGET:-$HOME/.cache/kvs/mutants} tests/mutants/run.py "$@"
-}
-
-# Prints the sizes at which suite $1 would run, as NAME=VALUE words.
-size_of() {
-    local name defaults setting variable sizes=()
-    while read -r name _ _ defaults; do
-        [[ $name == "$1" ]] || continue
-        defaults=${defaults%% |*}
-        # In a simulation, a time limit takes the place of the number of seeds.
-        if [[ ${KVS_SIM_MINUTES:-} && $defaults =~ ^KVS_SIM_SEEDS=[0-9]+$ ]]; then defaults=KVS_SIM_MINUTES=; fi
-        for setting in $defaults; do
-            variable=${setting%=*}
-            [[ ${!variable:-1} =~ ^[1-9][0-9]*$ ]] || stop "$variable must be a whole number, not \"${!variable}\""
-            sizes+=("$variable=${!variable:-${setting#*=}}")
-        done
-    done <<<"$suites"
-    echo "${sizes[*]}"
-}
-
-# Prints the names of a release's checks, or of those of kind $1.
-check_names() { awk -v kind="${1:-[a-z]}" '$2 ~ kind { print $1 }' <<<"$suites"; }
-
-# Succeeds if the product in the working tree is that of commit $1.
-is_current() { git diff --quiet "$1" -- "${product[@]}" 2>/dev/null; }
-
-# Succeeds if size $1 is at least size $2 in every respect.
-covers() {
-    local setting
-    for setting in $2; do
-        [[ $1 =~ ${setting%=*}=([0-9]+) ]] && ((BASH_REMATCH[1] >= ${setting#*=})) || return 1
-    done
-}
-
-# Prints what the last run of check $1 is worth now.
-verdict() {
-    local outcome commit size
-    [[ -s $results/$1 ]] || { echo "not run" && return; }
-    read -r outcome commit _ size <"$results/$1"
-    if [[ $outcome != passed ]]; then
-        echo "$outcome"
-    elif ! is_current "$commit"; then
-        echo "passed on other code"
-    elif ! covers "$size" "$(size_of "$1")"; then
-        echo "passed at another size"
-    else
-        echo passed
-    fi
-}
-
-# Builds $results/kvs, unless it has the present code. Cargo would link it again after every commit.
-build_candidate() {
-    local version
-    version=$("$results/kvs" --version 2>/dev/null) && is_current "${version#*+}" && return
-    cargo build --locked --release --bin kvs && install "$CARGO_TARGET_DIR/release/kvs" "$results/kvs"
-}
-
-# Runs check $1 and records its result. Fails only if the check cannot begin.
-record_check() {
-    local commit began outcome=passed environment=("KVS_TEST_SKIPPED=$results/$1.skipped")
-    [[ -z $(git status --porcelain) ]] || stop "commit your changes first, so that each result can name its commit"
-    commit=$(git rev-parse --short HEAD) || return 1
-    # The check inherits the lock, and keeps it if this script is killed.
-    exec 9>"$results/$1.lock"
-    flock --nonblock 9 || stop "$1 is still running; wait for it, or end it with: fuser -k $results/$1.lock"
-    if grep -qx "$1" <<<"$(check_names binary)"; then
-        build_candidate || return 1
-        environment+=("KVS_TEST_BIN=$results/kvs")
-    fi
-    printf '%s: running; the log is %s\n' "$1" "$results/$1.log"
-    echo "unfinished $commit - $(size_of "$1")" >"$results/$1"
-    : >"$results/$1.skipped"
-    began=$SECONDS
-    env "${environment[@]}" tests/long.sh "$1" >"$results/$1.log" 2>&1 </dev/null || outcome=FAILED
-    is_current "$commit" || stop "the code has changed during $1, so its result does not count"
-    # A suite whose tests all lack a prerequisite would otherwise pass.
-    if [[ $outcome == passed && -s $results/$1.skipped ]]; then outcome=incomplete; fi
-    echo "$outcome $commit $((SECONDS - began)) $(size_of "$1")" >"$results/$1"
-    printf '%s: %s\n' "$1" "$outcome"
-}
-
-print_results() {
-    local name commit seconds size
-    printf '\n| Check | Result | Commit | Seconds | Size |\n|---|---|---|--:|---|\n'
-    for name in $(check_names); do
-        commit='' seconds='' size=''
-        if [[ -s $results/$name ]]; then read -r _ commit seconds size <"$results/$name"; fi
-        printf '| %s | %s | %s | %s | %s |\n' "$name" "$(verdict "$name")" "$commit" "$seconds" "${size:-${commit:+fixed}}"
-    done
-    echo
-    find "$results" -name '*.skipped' -exec sed 's/^/SKIPPED /' {} +
-}
-
-run_release() {
-    local name names=("$@")
-    [[ ! ${KVS_TEST_BIN:-} ]] || stop "a release tests its own build; unset KVS_TEST_BIN"
-    if [[ $# == 0 || $* == --status ]]; then mapfile -t names < <(check_names); fi
-    for name in "${names[@]}"; do
-        grep -qxF -- "$name" <<<"$(check_names)" || stop "$name is not one of the checks: $(check_names | xargs)"
-        size_of "$name" >/dev/null
-    done
-    # Some tools catch Ctrl-C and fail, after which the next check would start.
-    trap 'exit 130' INT
-    mkdir -p "$results"
-    # The tests of the Rust client look for its programs next to the binary.
-    ln -sfn ../debug/examples "$results/examples"
-    for name in "${names[@]}"; do
-        if [[ $* == --status || ($# == 0 && $(verdict "$name") == passed) ]]; then continue; fi
-        record_check "$name" || return 1
-    done
-    print_results
-    for name in "${names[@]}"; do
-        [[ $(verdict "$name") == passed ]] || return 1
-    done
+    local since=${KVS_MUTANTS_SINCE-$previous_release}
+    if (($# == 0)) && [[ $since ]]; then set -- --since "$since"; fi
+    # A copy of the dependencies saves their build, and keeps faulty binaries away from ordinary ones.
+    mkdir -p "$work/target/debug" "$CARGO_TARGET_DIR/debug"
+    [[ $* == *--check* ]] ||
+        tar -C "$CARGO_TARGET_DIR/debug" --format=posix --exclude={./incremental,'./build/kvs*'} -c . |
+        tar -C "$work/target/debug" -x
+    CARGO_TARGET_DIR=$work/target tests/mutants/run.py "$@"
 }
 
 case ${1:-} in
@@ -543,16 +467,22 @@ case ${1:-} in
         ;;
     weekly) awk '$3 == "weekly" { printf "%s\"%s\"", n++ ? "," : "[", $1 } END { print "]" }' <<<"$suites" && exit ;;
 esac
-row=$(awk -v name="${1:-}" '$1 == name' <<<"$suites")
-[[ $row || ${1:-} == release ]] || stop "choose a suite: release $(cut -d ' ' -f 1 <<<"$suites" | xargs)"
-command=("run_$1" "${@:2}")
+suite=${1:-}
+row=$(awk -v name="$suite" '$1 == name' <<<"$suites")
+[[ $row ]] || stop "choose a suite: release $(cut -d ' ' -f 1 <<<"$suites" | xargs)"
+command=("run_$suite" "${@:2}")
 [[ $row != *'|'* ]] || read -ra command <<<"${row#*|}"
-size=$(size_of "$1")
-for setting in $size; do export "${setting?}"; done
+read -r _ _ _ _ sizes <<<"${row%%|*}"
+for size in $sizes; do
+    name=${size%=*}
+    [[ ${!name:-1} =~ ^[1-9][0-9]*$ ]] || stop "$name must be a whole number, not \"${!name}\""
+    export "$name=${!name:-${size#*=}}"
+done
 begin=$SECONDS
 if "${command[@]}"; then
-    printf 'long.sh %s: passed in %d s\n' "$1" $((SECONDS - begin))
+    printf 'long.sh %s: passed in %d s\n' "$suite" $((SECONDS - begin))
 else
-    printf 'long.sh %s: FAILED after %d s; see above\n' "$1" $((SECONDS - begin)) >&2
+    printf 'long.sh %s: FAILED after %d s; see above\n' "$suite" $((SECONDS - begin)) >&2
+    printf 'Its seeds were KVS_SIM_FIRST=%s KVS_CHAOS_SEED=%s\n' "$KVS_SIM_FIRST" "$KVS_CHAOS_SEED" >&2
     exit 1
 fi

@@ -63,14 +63,16 @@ jobs:
           prepare
           prepare_ci_tools
           echo "$HOME/.cache/kvs/tools/bin" >>"$GITHUB_PATH"
-      - if: matrix.suite == 'fuzz'
-        run: cargo install cargo-fuzz --locked --root ~/.cache/kvs/tools
       - run: tests/long.sh ${{ matrix.suite }}
         # Nobody waits for these jobs, so they search for longer than a release's checks do.
         env:
           KVS_CHAOS_ROUNDS: 10
+          KVS_FUZZ_SECONDS: 600
+          KVS_MUTANTS_SINCE: ""
           KVS_RULES_DEPTH: 6
           KVS_SIM_MINUTES: 60
+          KVS_TEST_MINUTES: 10
+          KVS_TEST_PERCENT: 100
       - if: failure() && matrix.suite == 'fuzz'
         uses: actions/upload-artifact@v7
         with:

@@ -22,7 +22,7 @@ fail() {
     exit 1
 }
 cannot() {
-    printf 'SKIPPED: containers.sh: %s\n' "$*"
+    skip containers.sh "$*"
     exit 3
 }
 # eventually SECONDS COMMAND...: retries a command until it succeeds or times out.

@@ -4,6 +4,9 @@
 # Sets `docker` to a client that supports BuildKit. The sourcing script must define `cannot` to
 # report a missing prerequisite, and call stop_engine on exit.
 
+# shellcheck source=tests/e2e/skip.sh
+. tests/e2e/skip.sh
+
 docker=docker engine='' engine_log=''
 # Debian's client includes BuildKit; others need a plugin.
 if [[ -x /usr/bin/docker ]]; then docker=/usr/bin/docker; fi

@@ -23,7 +23,7 @@ fail() {
     exit 1
 }
 cannot() {
-    printf 'SKIPPED: package.sh: %s\n' "$*"
+    skip package.sh "$*"
     exit 3
 }
 on() { $docker exec "$machine" sh -c "$1"; }

@@ -36,6 +36,8 @@ need() {
 [[ -d /sys/fs/cgroup/memory ]] || cannot "cgroup v1 is required"
 isolated=(unshare --net --mount --pid --ipc --uts --cgroup --fork --kill-child)
 "${isolated[@]}" ip link add probe type bridge || cannot "namespaces or bridges do not work here"
+# The hosts and Kubernetes may be tested side by side, and share their tools.
+mkdir -p "$kvs_tools" && exec 8>"$kvs_tools/debian.lock" && flock 8
 for tool in runc debootstrap curl python3 iptables; do need "$tool" "$tool"; done
 if [[ $suite == hosts ]]; then
     need openssh-client ssh
@@ -47,11 +49,11 @@ else
 fi
 if [[ ! -d $kvs_tools/debian ]]; then
     rm -rf "$kvs_tools/debian.new"
-    mkdir -p "$kvs_tools"
     unshare --mount debootstrap --variant=minbase --include systemd,dbus,openssh-server,sudo,iproute2 \
         bookworm "$kvs_tools/debian.new" >/dev/null || cannot "debootstrap failed"
     mv "$kvs_tools/debian.new" "$kvs_tools/debian"
 fi
+exec 8>&-
 
 work=$(mktemp -d) groups=()
 at_exit() {

@@ -19,15 +19,10 @@ mod strong;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::support::{netns, scale, skip};
+use crate::support::{netns, scale, seed, skip};
 use audit::Audit;
 use rig::Rig;
 use schedule::{Fault, OF_LINKS, OF_NODES};
-
-fn seed() -> u64 {
-    let given = std::env::var("KVS_CHAOS_SEED").ok();
-    given.map_or(1, |text| text.parse().expect("KVS_CHAOS_SEED is a whole number"))
-}
 
 /// Runs `test` with a seed. If namespaces are available, re-executes the test `name` inside them.
 fn run(name: &str, test: impl AsyncFnOnce(u64)) {

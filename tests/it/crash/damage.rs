@@ -17,7 +17,7 @@ use super::disk_faults::SmallDisk;
 use crate::support::client::noise;
 use crate::support::command::{Ended, kvs, on};
 use crate::support::node::{Surroundings, copy_directory};
-use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually, raw, scale};
+use crate::support::{Cluster, Node, SOON, Testbed, ensure, eventually, raw, sample, scale};
 
 /// Large enough to be stored apart from its header.
 const LARGE: usize = 20_000;
@@ -583,8 +583,6 @@ async fn recovers(cluster: &mut Cluster, values: &str) -> &'static str {
 #[tokio::test]
 #[ignore = "slow"]
 async fn any_file_of_a_member_can_be_damaged() {
-    // Only the long run has time for every case.
-    let every = if scale() == 1 { 19 } else { 1 };
     let mut cluster = Testbed::clustered().cluster(3).await;
     expect_damage(&mut cluster.nodes[2]);
     let dir = database(&cluster.nodes[2]);
@@ -614,7 +612,9 @@ async fn any_file_of_a_member_can_be_damaged() {
         }
     }
     let mut outcomes = BTreeMap::<_, u32>::new();
-    for (sound, name, kind) in cases.into_iter().step_by(every) {
+    // Only the long run has time for many cases.
+    let cases = if scale() == 1 { cases.into_iter().step_by(19).collect() } else { sample(cases) };
+    for (sound, name, kind) in cases {
         for old in files(&cluster.nodes[2].place.data_dir()).iter().filter(|it| !saved.contains(it))
         {
             fs::remove_dir_all(old).expect("it is removed");

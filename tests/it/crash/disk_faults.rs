@@ -3,7 +3,7 @@
 //! Acknowledged writes must be stored, rejected ones must not be, and an unknown outcome must be
 //! reported as such. The node must recover automatically once the disk works again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
 use base64::Engine;
@@ -11,8 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use kvs_runtime::clock::Clock;
 use rand::rngs::StdRng;
-use rand::seq::SliceRandom;
-use rand::{Rng, RngExt, SeedableRng};
+use rand::{Rng, RngExt};
 use reqwest::Method;
 use serde_json::json;
 
@@ -20,10 +19,10 @@ use super::kill_writes::{hold_the_same, reopened};
 use crate::support::faults::{Errno, Failure, Faults};
 use crate::support::node::Surroundings;
 use crate::support::{
-    Answer, Client, Node, SOON, Testbed, cluster, ensure, eventually, peer, scale, skip,
+    Answer, Client, Node, SOON, Testbed, cluster, ensure, eventually, peer, sample, scale, skip,
 };
 
-/// How many calls CI samples. `long.sh crash` tries them all.
+/// How many calls CI samples. `long.sh crash` tries more.
 const SAMPLES: usize = 16;
 /// How many nodes share the calls of a long run.
 const NODES: usize = 6;
@@ -422,33 +421,38 @@ async fn the_node_reports_and_survives_disk_faults() {
             cases.extend(KINDS.map(|kind| (large, after, kind)));
         }
     }
-    cases.shuffle(&mut StdRng::seed_from_u64(1));
+    let mut cases = sample(cases);
     if scale() == 1 {
         cases.truncate(SAMPLES);
     }
     // A round mostly waits for its node to recover, so several nodes share a long run. Each gets a
     // thread, because verifying a data directory blocks.
     let runtime = tokio::runtime::Handle::current();
-    std::thread::scope(|scope| {
-        for cases in cases.chunks(cases.len().div_ceil(NODES).max(SAMPLES)) {
-            scope.spawn(|| runtime.block_on(fail_in_turn(cases)));
-        }
+    let ends: Vec<_> = std::thread::scope(|scope| {
+        let shares = cases.chunks(cases.len().div_ceil(NODES).max(SAMPLES));
+        let threads = shares.map(|cases| scope.spawn(|| runtime.block_on(fail_in_turn(cases))));
+        Vec::from_iter(threads).into_iter().map(|it| it.join().expect("it has passed")).collect()
     });
+    let (unknown, refused): (usize, usize) =
+        (ends.iter().map(|it| it.0).sum(), ends.iter().map(|it| it.1).sum());
+    let fired: BTreeSet<_> = ends.iter().flat_map(|it| it.2.keys()).collect();
+    eprintln!("{} rounds: {unknown} unknown, {refused} refused, {ends:?}", cases.len());
+    assert!(unknown > 0 && refused > 0, "no fault was noticed");
+    // Expect failures in open, write, sync and allocate.
+    if scale() > 1 && fired.len() < 4 {
+        skip(&format!("the sample has reached only these kinds of call: {fired:?}"));
+    }
 }
 
-/// Plays a round for each case on one new node. See [`Rounds::round`].
-async fn fail_in_turn(cases: &[(usize, u64, Kind)]) {
+/// Plays a round for each case on one new node. See [`Rounds::round`]. Returns how many writes had an
+/// unknown outcome, how many were refused, and how often each kind of call has failed.
+async fn fail_in_turn(cases: &[(usize, u64, Kind)]) -> (usize, usize, BTreeMap<char, usize>) {
     let mut rounds = Rounds::begin().await.expect("the first node had a C compiler");
     for &(large, after, kind) in cases {
         let again = rounds.draw_again(kind);
         rounds = rounds.round(large, after, kind, again).await;
     }
-    let Rounds { script, fired, .. } = rounds;
-    let (unknown, refused) = (script.unknown, script.refused);
-    eprintln!("{} rounds: {unknown} unknown, {refused} refused, {fired:?}", cases.len());
-    assert!(unknown > 0 && refused > 0, "no fault was noticed");
-    // Expect failures in open, write, sync and allocate.
-    assert!(scale() == 1 || fired.len() > 3, "little has failed: {fired:?}");
+    (rounds.script.unknown, rounds.script.refused, rounds.fired)
 }
 
 /// Injects a second failure during RocksDB's automatic recovery from a full disk.

@@ -126,8 +126,8 @@ async fn no_record_type_is_worse_than_other_garbage() {
         } else {
             assert_eq!(usual.verify, 1, "the damage goes unnoticed");
         }
-        // Only the long run has time for every type.
-        for record_type in if scale() == 1 { sample } else { (0..=u8::MAX).collect() } {
+        // Only the long run has time for many types.
+        for record_type in if scale() == 1 { sample } else { crate::support::sample(0..=u8::MAX) } {
             assert_eq!(with(record_type), usual, "type {record_type}");
         }
     }

@@ -1,12 +1,16 @@
 """Fails the remote calls of each command in turn, before or after their effect.
 
 The command must report the failure, a rerun must complete it, and no step may revive a credential
-or stop a majority of the voters. This is too slow for CI; run it with `tests/long.sh deploy`.
+or stop a majority of the voters. This is too slow for CI; run it with `tests/long.sh deploy`,
+which draws KVS_TEST_PERCENT of the cases.
 
 Each scenario prepares one run of its command, yields the command, and then checks its goal.
 """
 
 import filecmp
+import math
+import os
+import random
 import re
 import shutil
 
@@ -208,6 +212,7 @@ def play(world, scenario, case=None):
     return [ended.calls[host.address] for host in members]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("scenario", WITHOUT_QUORUM + WITH_QUORUM, ids=lambda one: one.__name__)
 def test_a_failed_call(world, scenario, record_property):
     if scenario not in [up_on_bare_hosts, uninstall]:
@@ -218,6 +223,9 @@ def test_a_failed_call(world, scenario, record_property):
         for call in range(1, count + 1)
         for when in ["before", "after"]
     ]
+    share = int(os.environ.get("KVS_TEST_PERCENT", 100)) / 100
+    rng = random.Random(f"{os.environ.get('KVS_CHAOS_SEED')} {scenario.__name__}")
+    cases = rng.sample(cases, min(math.ceil(share * len(cases)), len(cases)))
     record_property("cases", len(cases))
     for case in cases:
         print(f"=== place, call and moment: {case}")
