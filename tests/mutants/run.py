@@ -103,10 +103,10 @@ def changed_since(commit):
 
 
 @functools.cache
-def build():
+def build(target):
     """Returns the executable and the working directory of each suite, such as `sim` or `store`."""
     command = ["cargo", "test", "--locked", "--no-run", "--message-format=json-render-diagnostics"]
-    command += ["--config=tests/sim/optimised.toml", f"--manifest-path={Path.cwd()}/Cargo.toml"]
+    command += [target, "--config=tests/sim/optimised.toml", f"--manifest-path={Path.cwd()}/Cargo.toml"]
     # With the copy's own configuration, cargo would compile RocksDB again.
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     if done.returncode:
@@ -122,7 +122,7 @@ def build():
 def run(suite, *arguments, bug=""):
     """Runs a suite, with the named bug switched on."""
     Path(SWITCH_FILE).write_text(bug)
-    program, home = build()[suite]
+    program, home = build(f"--test={suite}" if Path("tests", suite).is_dir() else "--lib")[suite]
     command = [program, *arguments]
     return subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=900)
 
