@@ -220,7 +220,7 @@ must cluster --force --yes restore "$(printf '%s\n' backups/*Z | tail -n 1)"
 must on 2 'ls /var/lib/kvs/data/before-restore-*/db*'
 for n in 2 4; do must has_all_writes "$n"; done
 must client 4 put strong/restored yes
-must client 2 site set shop --hub '[fd00::2]:7947'
+must client 2 site set shop --write shop --hub '[fd00::2]:7947'
 join_site rekey shop
 must client 2 site admit shop
 site_syncs 'with the restored cluster'
