@@ -37,10 +37,10 @@ exemptions! {
         "A new write is on only one disk until it has been replicated, and is lost if that disk is \
          destroyed first.";
     LostCopy: "PROMISES.md", "The count is also too high if a disk has since lost the write";
-    LostDelete: "PROMISES.md",
+    LostDelete(provoked): "PROMISES.md",
         "A delete is undone if its node loses its disk before syncing, or if every node that knew \
          of it loses records";
-    LostByMembers: "PROMISES.md",
+    LostByMembers(provoked): "PROMISES.md",
         "On a site, the label means that the members have lost the value.";
     LostReport(provoked): "PROMISES.md", "While a member's disk is intact, each write that the member";
     Damage(provoked): "PROMISES.md",
@@ -94,7 +94,7 @@ exemptions! {
     SlowClock: "PROMISES.md",
         "When you correct a slow clock, its writes keep their early timestamps, and can lose to \
          older writes.";
-    SharedClockError: "PROMISES.md", "kvs cannot detect an error that the nodes share";
+    SharedClockError(provoked): "PROMISES.md", "kvs cannot detect an error that the nodes share";
     SoleVoterClock: "PROMISES.md", "With only one voter, a wrong clock can also shorten it.";
     ShortLockDelay: "CONSUL.md",
         "can be cut short if the clocks of most voters jump ahead by a minute or more";

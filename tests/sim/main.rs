@@ -93,6 +93,10 @@ fn fresh_seeds_violate_no_promise() {
         ("runs with lost packets", 0.25),
         ("runs with duplicate packets", 0.25),
     ];
+    let faults = "blocked, brief contacts, clock step, cloned, commit fails, commits lost, days pass, \
+        emptied, flapping, halves, isolated, join, killed, left in order, one way, paused, power lost, \
+        rate, rolling, set back, slow, stopped, synced, unadvertised, unreadable";
+    let wanted = Vec::from_iter(faults.split(", ").map(|fault| (fault, 0.02)).chain(wanted));
     many::survey(3..60, |seed| run(Plan::draw(seed)).counts(), &wanted);
 }
 

@@ -82,6 +82,7 @@ pub fn survey<Kind: ToString + Send>(
     println!("{counts:?}");
     let (played, usual) = (outcomes.len(), seeds.count());
     if played < usual {
+        print!("{tally}");
         return skip(&format!("the check of coverage needs {usual} seeds, but got {played}"));
     }
     let average = |kind: &str| counts.get(kind).copied().unwrap_or_default() as f64 / played as f64;

@@ -113,16 +113,17 @@ impl Consistency {
         shown: usize,
         missing: usize,
     ) -> Option<Exemption> {
-        if self.has_outlived_tombstone(slot, missing) {
-            return Some(Exemption::LateOlderValue);
-        }
         let (write, unit) = (&self.writes[missing], self.unit_of(missing));
         let Boundaries { splits, beaten, cloned, .. } = &self.boundaries;
         let has_split = |slot| splits.get(&slot).is_some_and(|(_, at)| *at >= unit.at);
         // Once the scope is wider again, the write that was left out follows alone.
         let is_straggler = self.writes[shown].unit == write.unit && self.is_forbidden(shown);
         let is_beaten = beaten.get(&(unit.slot, write.key)) >= Some(&write.floor);
+        // A node that has an older value again removes newer ones on its peers, as if by the delete.
+        let is_removal = self.shown(slot, self.writes[shown].unit).is_none();
+        let is_revived = is_removal && self.writes[shown].excuse == Some(Exemption::LateOlderValue);
         let reasons = [
+            (Exemption::LateOlderValue, is_revived || self.has_outlived_tombstone(slot, missing)),
             (Exemption::TornByDisk, cloned.contains(&write.header.origin)),
             (Exemption::ForbiddenWrite, self.is_forbidden(missing) || is_straggler),
             (Exemption::BeatenWrite, is_beaten && !self.is_site(slot)),
