@@ -46,6 +46,14 @@ test_binary() {
         sed -nE "s|.*\"name\":\"$1\".*\"executable\":\"([^\"]+)\".*|\1|p" | tail -n 1
 }
 
+# No clock affects these tests, so they take only the CPU time that nothing else wants. Cargo itself
+# must not run like that, because other suites wait for its lock.
+idle=(chrt --idle 0)
+idle_runner="--config=target.'cfg(unix)'.runner='${idle[*]}'"
+
+# With another choice of packages, cargo would choose other features and build the crates again.
+unit_tests() { cargo test --locked "$idle_runner" --lib -p kvs -p kvs-store -p kvs-cli -- "$@"; }
+
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -68,7 +76,7 @@ export KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_CHAOS_SEED=${KVS_CHAOS_
 run_tests() {
     prepare_packages && prepare_ci_tools && test_binary sim --config tests/sim/optimised.toml &&
         cargo test --locked --no-run --test it &&
-        cargo test --locked --no-run --lib -p kvs -p kvs-store -p kvs-cli && cargo test --locked --no-run -p kvs-models &&
+        unit_tests --list >/dev/null && cargo test --locked --no-run -p kvs-models &&
         cargo build --locked --bin kvs --examples --test tidy
 }
 
@@ -87,12 +95,11 @@ simulate() {
     [[ -x $binary ]] || stop "the simulation could not be built; see above"
     mapfile -t names < <("$binary" --list | sed -n "s/^\($1.*\): test$/\1/p")
     ((${#names[@]} > 0)) || stop "no test in tests/sim starts with $1"
-    "$binary" --exact "${names[@]}" --include-ignored --nocapture
+    "${idle[@]}" "$binary" --exact "${names[@]}" --include-ignored --nocapture
 }
 
 run_machine() {
-    cargo test --locked --lib -p kvs -p kvs-store -- \
-        --include-ignored --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
+    unit_tests --include-ignored --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. 1 passed' "$work/machine"
 }
@@ -150,8 +157,8 @@ run_install() {
             export CARGO_PROFILE_RELEASE_{OPT_LEVEL=0,LTO=off,CODEGEN_UNITS=16} RUSTFLAGS=-Cdebuginfo=0
             use_prebuilt_rocksdb
         fi
-        cd "$work" && CARGO_TARGET_DIR=$releases/install cargo install --locked --root "$work/installed" \
-            --git "file://$clone" kvs
+        cd "$work" && CARGO_TARGET_DIR=$releases/install "${idle[@]}" cargo install --locked \
+            --root "$work/installed" --git "file://$clone" kvs
     ) || return 1
     [[ $(ls "$work/installed/bin") == kvs ]] || stop "cargo has installed more than kvs"
     tests/e2e/install.sh "$work/installed/bin/kvs"
@@ -356,8 +363,12 @@ run_packages() {
 run_deploy() {
     (($# > 0)) || build_debug || return 1
     prepare_pytest
-    tests/e2e/pytest.sh "${1:-$debug}" deploy/standins -m long &&
-        cargo test --locked --lib -p kvs -p kvs-cli -- --include-ignored cluster::deploy
+    tests/e2e/pytest.sh "${1:-$debug}" deploy/standins -m long
+}
+
+run_planner() {
+    unit_tests --include-ignored cluster::deploy::tests::{random_commands,a_command_that_fails} |
+        tee "$work/planner" && grep -q '^test result: ok. 2 passed' "$work/planner"
 }
 
 run_hosts() {
@@ -372,11 +383,11 @@ run_kubernetes() {
 }
 
 run_model() {
-    cargo test --locked --lib -p kvs -p kvs-store -- --include-ignored --nocapture tests::rules | tee "$work/model"
+    unit_tests --include-ignored --nocapture tests::rules | tee "$work/model"
     # Fail if no test ran, for example after a rename.
     grep -q '^test result: ok. [1-9]' "$work/model" || return 1
     # CI has shown on fixed seeds that every rule is needed.
-    cargo test --locked -p kvs-models -- --include-ignored --nocapture --skip _is_needed
+    cargo test --locked "$idle_runner" -p kvs-models -- --include-ignored --nocapture --skip _is_needed
 }
 
 run_appends() {

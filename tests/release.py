@@ -102,14 +102,12 @@ class Suite:
         environment = os.environ | {"KVS_TEST_SKIPPED": str(skipped)}
         if self.lane in ["waits", "alone"]:
             environment["KVS_TEST_BIN"] = str(CANDIDATE)
-        # These depend on no clock, so they take the CPU time that the others leave.
-        nice = ["nice", "-n", "19"] if self.lane == "computes" else []
         print(f"{self.name}: running; the log is {log}\n", end="", flush=True)
         began = time.monotonic()
         with log.open("w") as output:
             # A check that outlives this script keeps the lock.
             status = subprocess.run(
-                [*nice, "tests/long.sh", self.name],
+                ["tests/long.sh", self.name],
                 cwd=ROOT,
                 env=environment,
                 stdin=subprocess.DEVNULL,
@@ -173,12 +171,13 @@ def needs_candidate(checks, candidate):
 
 
 def estimate_minutes(checks, candidate):
-    """Checks that compute share the cores, whereas those that wait overlap."""
+    """Checks that compute get little done until the quiet checks leave them the cores."""
     places = [0] * LANES["waits"]
     for check in in_lane(checks, "waits"):
         places[places.index(min(places))] += check.minutes
     build = candidate.minutes if needs_candidate(checks, candidate) else 0
-    return build + max(places) + sum(it.minutes for it in checks if it.lane != "waits")
+    rest = (sum(it.minutes for it in in_lane(checks, lane)) for lane in ["computes", "alone"])
+    return build + max(places) + max(rest)
 
 
 def run_checks(checks, suites):
@@ -208,9 +207,10 @@ def run_checks(checks, suites):
         return
     computing = start("computes")
     candidate = suites["candidate"]
-    has_candidate = not needs_candidate(checks, candidate) or candidate.run(lock)
-    finish(computing + (start("waits") if has_candidate else []))
-    finish(start("alone") if has_candidate else [])
+    if not needs_candidate(checks, candidate) or candidate.run(lock):
+        finish(start("waits"))
+        finish(start("alone"))
+    finish(computing)
     minutes = (time.monotonic() - began) / 60
     print(f"\nThis run took {minutes:.0f} minutes, without the builds of earlier releases.")
 

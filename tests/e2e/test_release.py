@@ -116,9 +116,10 @@ def test_a_change_voids_only_the_checks_that_it_can_affect(clone, change, voided
 def test_checks_that_wait_overlap_and_the_others_get_a_quiet_machine(clone):
     awaits = 'timeout 60 sh -c "until grep -q +{} $EVENTS; do sleep 0.1; done"'.format
     others = {"ALSO_page": awaits("hosts"), "ALSO_hosts": awaits("page")}
-    assert clone.release(ALSO_sim=awaits("page"), **others) == 0
-    assert clone.events.index("-candidate") < clone.events.index("+page")
-    assert clone.events[-2:] == ["+links", "-links"]
+    assert clone.release(ALSO_sim=awaits("links"), **others) == 0
+    at = clone.events.index
+    assert at("+sim") < at("-page") and at("-candidate") < at("+page")
+    assert max(at("-page"), at("-hosts")) < at("+links")
 
 
 def test_only_a_whole_run_passes(clone):
@@ -145,7 +146,7 @@ def test_a_failed_build_passes_no_check_of_an_older_one(clone):
 
 def test_a_check_that_cannot_run_says_so_and_takes_no_time(clone):
     assert clone.release("--status") == 1
-    assert "about 36 minutes" in clone.output
+    assert "about 32 minutes" in clone.output
     assert clone.release(ALSO_hosts='echo "no cgroups" >>$KVS_TEST_SKIPPED; exit 3') == 0
     assert clone.verdicts["hosts"] == "cannot run here"
     assert "no cgroups" in clone.output and "Missing" not in clone.output
