@@ -155,7 +155,7 @@ run_install() {
         if [[ $* != --full ]]; then
             # This tests the installation, so it need not repeat the work of the release build.
             export CARGO_PROFILE_RELEASE_{OPT_LEVEL=0,LTO=off,CODEGEN_UNITS=16} RUSTFLAGS=-Cdebuginfo=0
-            use_prebuilt_rocksdb
+            KVS_ROCKSDB='' use_prebuilt_rocksdb
         fi
         cd "$work" && CARGO_TARGET_DIR=$releases/install "${idle[@]}" cargo install --locked \
             --root "$work/installed" --git "file://$clone" kvs
