@@ -122,9 +122,11 @@ impl Consistency {
         // A node that has an older value again removes newer ones on its peers, as if by the delete.
         let is_removal = self.shown(slot, self.writes[shown].unit).is_none();
         let is_revived = is_removal && self.writes[shown].excuse == Some(Exemption::LateOlderValue);
+        // A site follows its hub back to the older values, key by key.
+        let is_undone = write.is_lost && self.is_site(slot);
         let reasons = [
             (Exemption::LateOlderValue, is_revived || self.has_outlived_tombstone(slot, missing)),
-            (Exemption::TornByDisk, cloned.contains(&write.header.origin)),
+            (Exemption::TornByDisk, is_undone || cloned.contains(&write.header.origin)),
             (Exemption::ForbiddenWrite, self.is_forbidden(missing) || is_straggler),
             (Exemption::BeatenWrite, is_beaten && !self.is_site(slot)),
             (
