@@ -49,11 +49,15 @@ impl Connection {
         listed: &[HeldRecord],
     ) -> Result<(), LinkError> {
         let keys: Vec<_> = differences.iter().map(|it| it.key.clone()).collect();
-        let deferred = self.merge_from_hub(differences, Some(listed)).await?.deferred;
+        let merged = self.merge_from_hub(differences, Some(listed)).await?;
         for key in &keys {
-            self.work().downloads.deferred.remove(key);
+            let deferred = &mut self.work().downloads.deferred;
+            // The hub has judged the record that was waiting, but not the stored one behind it.
+            if deferred.remove(key).is_some() && merged.kept.iter().any(|kept| kept.key == *key) {
+                deferred.since = None;
+            }
         }
-        self.defer(deferred).await
+        self.defer(merged.deferred).await
     }
 
     /// Stores the pushed units whose values have arrived.

@@ -60,6 +60,8 @@ pub(super) struct Outcome {
     pub sync_error: Option<SyncError>,
     /// Whether some record of the hub's has not been stored.
     pub has_missed: bool,
+    /// Whether the site has kept a record that is newer than the hub's.
+    pub is_ahead: bool,
     /// The size of the smallest value that the hub has postponed.
     postponed_size: Option<u64>,
     is_at_cap: bool,
@@ -250,7 +252,8 @@ impl Pacer {
     pub(super) fn on_error(&mut self, sync_error: SyncError) {
         self.outcome.has_missed |= sync_error == SyncError::DiskFull;
         self.outcome.is_held_up |= matches!(sync_error, SyncError::Waiting(_) | SyncError::AtCap);
-        self.hub_lacks_record |= sync_error == SyncError::HubBehind;
+        self.outcome.is_ahead |= sync_error == SyncError::HubBehind;
+        self.hub_lacks_record |= self.outcome.is_ahead;
         // The cap is often only a result of the other error.
         if sync_error != SyncError::AtCap || self.outcome.sync_error.is_none() {
             self.outcome.sync_error = Some(sync_error);

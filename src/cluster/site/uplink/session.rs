@@ -114,7 +114,7 @@ impl Session<'_> {
         let asked_at = site.clock().instant();
         self.ask(&SiteRequest::Finish { now, ending: outcome.session_end() }).await?;
         if !outcome.has_missed {
-            self.mark_synced(seen).await?;
+            self.mark_synced(seen, outcome.is_ahead).await?;
         }
         let HubResponse::Finished(hub_time, floor) = self.requests.receive().await? else {
             return Err(LinkError::unexpected());
@@ -251,9 +251,12 @@ impl Session<'_> {
     }
 
     /// Lets clients rely on all that the hub had when the session began, such as the `seen` writes.
-    async fn mark_synced(&mut self, seen: CausalContext) -> Result<(), LinkError> {
+    async fn mark_synced(&mut self, seen: CausalContext, is_ahead: bool) -> Result<(), LinkError> {
         let site = &self.connection.site;
-        site.store().site().serve_whole_scope().await?;
+        // A hub that is behind may lack the rest of a transaction that the site already shows.
+        if !is_ahead || site.store().site().served_scope().prefixes().next().is_none() {
+            site.store().site().serve_whole_scope().await?;
+        }
         site.store().sessions().mark_bootstrapped().await?;
         if site.0.node.syncing.send_if_modified(std::mem::take) {
             site.0.node.metrics.syncing.set(0);
