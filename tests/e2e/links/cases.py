@@ -581,7 +581,7 @@ def slow_neighbour(cluster):
     yield at_most("1 MB reaches a member at 20 Mbit/s, beside one at 256 kbit/s", seconds, 10, "s")
 
 
-@case("large-lan", 40, alone=True)
+@case("old-large-lan", 40, alone=True)
 def fast_members(cluster):
     """Compares with the binary in KVS_TEST_OLD_BIN. The two clusters take turns."""
     old = os.environ.get("KVS_TEST_OLD_BIN")
