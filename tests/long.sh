@@ -31,12 +31,6 @@ stop() {
     exit 2
 }
 
-# Ends a suite for which this machine lacks a prerequisite.
-cannot() {
-    skip "$suite" "$*"
-    exit 3
-}
-
 # Runs a script that exits with 3 if it lacks a prerequisite. Other programs mean something else by that.
 if_possible() { "$@" || { (($? != 3)) || exit 3; false; }; }
 
@@ -52,7 +46,16 @@ idle=(chrt --idle 0)
 idle_runner="--config=target.'cfg(unix)'.runner='${idle[*]}'"
 
 # With another choice of packages, cargo would choose other features and build the crates again.
-unit_tests() { cargo test --locked "$idle_runner" --lib -p kvs -p kvs-store -p kvs-cli -- "$@"; }
+unit_packages=(--lib -p kvs -p kvs-store -p kvs-cli)
+
+# unit_tests FILTER...: runs these unit tests. Fails if a filter selects none, as after a rename.
+unit_tests() {
+    local filter
+    for filter in "$@"; do
+        cargo test --locked "$idle_runner" "${unit_packages[@]}" -- --include-ignored --nocapture "$filter" |
+            tee "$work/unit" && grep -q '^test result: ok. [1-9]' "$work/unit" || return 1
+    done
+}
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
@@ -76,7 +79,7 @@ export KVS_SIM_FIRST=${KVS_SIM_FIRST:-$(fresh_seed)} KVS_CHAOS_SEED=${KVS_CHAOS_
 run_tests() {
     prepare_packages && prepare_ci_tools && test_binary sim --config tests/sim/optimised.toml &&
         cargo test --locked --no-run --test it &&
-        unit_tests --list >/dev/null && cargo test --locked --no-run -p kvs-models &&
+        cargo test --locked --no-run "${unit_packages[@]}" && cargo test --locked --no-run -p kvs-models &&
         cargo build --locked --bin kvs --examples --test tidy
 }
 
@@ -96,12 +99,6 @@ simulate() {
     mapfile -t names < <("$binary" --list | sed -n "s/^\($1.*\): test$/\1/p")
     ((${#names[@]} > 0)) || stop "no test in tests/sim starts with $1"
     "${idle[@]}" "$binary" --exact "${names[@]}" --include-ignored --nocapture
-}
-
-run_machine() {
-    unit_tests --include-ignored --nocapture plain_maps_agree_on_long_histories | tee "$work/machine"
-    # Fail if no test ran, for example after a rename.
-    grep -q '^test result: ok. 1 passed' "$work/machine"
 }
 
 # Builds tests/it and counts the tests whose path starts with $1. Exits if there are none, or if
@@ -366,10 +363,7 @@ run_deploy() {
     tests/e2e/pytest.sh "${1:-$debug}" deploy/standins -m long
 }
 
-run_planner() {
-    unit_tests --include-ignored cluster::deploy::tests::{random_commands,a_command_that_fails} |
-        tee "$work/planner" && grep -q '^test result: ok. 2 passed' "$work/planner"
-}
+run_planner() { unit_tests cluster::deploy::tests::{random_commands,a_command_that_fails}; }
 
 run_hosts() {
     build_release || return 1
@@ -383,9 +377,7 @@ run_kubernetes() {
 }
 
 run_model() {
-    unit_tests --include-ignored --nocapture tests::rules | tee "$work/model"
-    # Fail if no test ran, for example after a rename.
-    grep -q '^test result: ok. [1-9]' "$work/model" || return 1
+    unit_tests tests::rules || return 1
     # CI has shown on fixed seeds that every rule is needed.
     cargo test --locked "$idle_runner" -p kvs-models -- --include-ignored --nocapture --skip _is_needed
 }

@@ -21,10 +21,6 @@ fail() {
     printf 'containers.sh: %s\n' "$*" >&2
     exit 1
 }
-cannot() {
-    skip containers.sh "$*"
-    exit 3
-}
 # eventually SECONDS COMMAND...: retries a command until it succeeds or times out.
 eventually() {
     local end=$((SECONDS + $1))

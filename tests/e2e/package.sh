@@ -22,10 +22,6 @@ fail() {
     on 'journalctl -u kvs -u "kvs-follow@*" --no-pager | tail -n 30' >&2 || true
     exit 1
 }
-cannot() {
-    skip package.sh "$*"
-    exit 3
-}
 on() { $docker exec "$machine" sh -c "$1"; }
 as_nobody() { $docker exec --user nobody "$machine" sh -c "$1"; }
 # eventually WHAT COMMAND...

@@ -6,3 +6,9 @@ skip() {
     printf 'SKIPPED %s: %s\n' "$1" "$2"
     printf '%s: %s\n' "$1" "$2" >>"${KVS_TEST_SKIPPED:-/dev/null}"
 }
+
+# cannot REASON: ends a script, or its $suite, for which this machine lacks a prerequisite.
+cannot() {
+    skip "${suite:-${0##*/}}" "$*"
+    exit 3
+}

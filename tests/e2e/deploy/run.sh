@@ -22,10 +22,6 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../../.."
 # shellcheck source=tests/e2e/skip.sh
 . tests/e2e/skip.sh
 
-cannot() {
-    skip "$suite" "$*"
-    exit 3
-}
 # need PACKAGE PROGRAM
 need() {
     install_optional "$@"

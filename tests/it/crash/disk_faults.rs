@@ -421,6 +421,7 @@ async fn the_node_reports_and_survives_disk_faults() {
             cases.extend(KINDS.map(|kind| (large, after, kind)));
         }
     }
+    let all = cases.len();
     let mut cases = sample(cases);
     if scale() == 1 {
         cases.truncate(SAMPLES);
@@ -440,6 +441,7 @@ async fn the_node_reports_and_survives_disk_faults() {
     assert!(unknown > 0 && refused > 0, "no fault was noticed");
     // Expect failures in open, write, sync and allocate.
     if scale() > 1 && fired.len() < 4 {
+        assert!(cases.len() < all, "little has failed: {fired:?}");
         skip(&format!("the sample has reached only these kinds of call: {fired:?}"));
     }
 }
