@@ -144,7 +144,8 @@ fn ten_years_lose_nothing_revive_nothing_and_leave_little_behind() {
         firm.fleet.heal_and_judge().await;
         firm.consume().await;
         assert_eq!(firm.consumed.len(), firm.ordered, "orders are missing");
-        assert!(bytes[9] <= 2 * bytes[0], "{bytes:?}");
+        // Nothing is kept for longer than two years, so the third year has the lasting size.
+        assert!(bytes[9] <= bytes[2] + bytes[2] / 8, "{bytes:?}");
     });
 }
 
