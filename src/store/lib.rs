@@ -46,6 +46,7 @@ mod tests;
 /// The parts of the disk format that the simulator and fuzzers inspect.
 #[cfg(any(test, feature = "test-util"))]
 pub mod layout {
+    pub use super::format::context::decode_run;
     pub use super::format::log::entry_number as report_number;
     pub use super::format::lost::is_member_report;
     pub use super::format::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};

@@ -70,7 +70,8 @@ exemptions! {
     BeatenWrite: "PROMISES.md",
         "another node has overwritten or deleted one of a site's writes, and the site's hub has \
          neither version";
-    LateOlderValue: "PROMISES.md", "an older value [arrives after a tombstone has gone]";
+    LateOlderValue: "PROMISES.md",
+        "a member has [dropped a tombstone](#deletes) before it heard of an older value";
     TornByDisk(provoked): "PROMISES.md", "a disk is damaged, restored or rolled back";
 
     // Retries and swaps

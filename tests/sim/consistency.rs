@@ -6,14 +6,17 @@
 //!   small writes of that site, in the same sense.
 //!
 //! Only the [`boundaries`] are exempt. The checker learns of writes from the commits of their
-//! origins, and reads no flag and no context. It knows neither strong nor internal keys.
+//! origins. It reads no flag, and a context only for a boundary. It knows neither strong nor internal
+//! keys.
 
 mod boundaries;
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use kvs_core::model::causality::Causality::Descends;
 use kvs_core::model::{Content, Dot, Header, Key, SiteNumber, SiteScope, Timestamp, Version};
+use kvs_core::proto::context::CausalContext;
 use kvs_exemptions::{Exemption, judge};
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -76,8 +79,9 @@ struct Held {
     header: Header,
     /// `None` if a repair has made the record.
     write: Option<usize>,
-    /// What [`Fate::dropped`] was when the record arrived.
-    dropped_before: Option<Version>,
+    /// The greatest dead record that was dropped before this one arrived, or by a member that had not
+    /// heard of this one. Nothing is left that would remove it.
+    outlasted: Option<Version>,
 }
 
 /// All that is known about one key.
@@ -105,6 +109,8 @@ struct Node {
     served: SiteScope,
     /// A site's small writes, in order.
     queue: Vec<usize>,
+    /// The writes that a member has heard of.
+    seen: CausalContext,
     /// How much of each site's queue a member is known to have.
     reached: BTreeMap<usize, usize>,
 }
@@ -154,6 +160,7 @@ impl Consistency {
     pub fn follow(&mut self, commit: &Commit) -> Result<(), Breach> {
         let (slot, now, mut questions) = (commit.slot, commit.now, Questions::default());
         self.boundaries.note_splits();
+        self.nodes[slot].seen.extend(commit.seen.iter().copied());
         for (key, new) in commit.records.iter().filter(|(key, _)| !key.is_internal()) {
             let key = self.index_of(key);
             self.follow_change(commit, key, new.as_ref(), &mut questions);
@@ -207,7 +214,7 @@ impl Consistency {
                 Some(new) if is_successor => self.lower(key, &old, new.version),
                 _ if old.is_live(commit.now) && self.is_site(slot) && is_lost => {}
                 _ if old.is_live(commit.now) => questions.removed.push((key, old.version)),
-                _ => self.fates[key].dropped = self.fates[key].dropped.max(Some(old.version)),
+                _ => self.note_dropped(slot, key, old.version),
             }
             if !is_successor && self.is_site(slot) {
                 self.note_beaten(slot, key, old.version);
@@ -215,8 +222,8 @@ impl Consistency {
         }
         questions.stored.extend(write);
         let fate = &mut self.fates[key];
-        let dropped_before = fate.dropped;
-        fate.held[slot] = new.map(|new| Held { header: new.clone(), write, dropped_before });
+        let outlasted = fate.dropped;
+        fate.held[slot] = new.map(|new| Held { header: new.clone(), write, outlasted });
         // The node may now lack any later write, unless that has ended everywhere.
         let later = fate.writes_from(new.map(|new| new.version).max(fate.dropped));
         questions.units.extend(later.chain(write).map(|write| self.writes[write].unit));
@@ -258,7 +265,8 @@ impl Consistency {
         let fate = &mut self.fates[key];
         for index in fate.writes_from(Some(to)).collect::<Vec<_>>() {
             let write = &mut self.writes[index];
-            if write.header.origin == old.origin {
+            // A clone has unsent writes of its original, and restamps them too.
+            if write.header.origin == old.origin || old.causality(&write.header) == Descends {
                 fate.writes.remove(&(std::mem::replace(&mut write.floor, to), index));
                 fate.writes.insert((to, index));
             }

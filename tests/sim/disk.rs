@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp};
+use kvs_core::proto::context::Run;
 use kvs_runtime::clock::{Clock, Source};
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
@@ -35,6 +36,8 @@ pub struct Commit {
     pub number: usize,
     /// The changed records in order. `None` is a removal.
     pub records: Vec<(Key, Option<Header>)>,
+    /// The runs of dots that it has stored in the context.
+    pub seen: Vec<Run>,
     /// Number of superseded-write reports.
     pub reports: usize,
     /// The scope that a site has stored.
@@ -176,7 +179,7 @@ impl Disk {
     /// Describes the next commit for the auditor.
     fn commit_of(&self, state: &State, changes: &Changes) -> Commit {
         let (mut records, mut reports, mut has_strong) = (Vec::new(), 0, false);
-        let mut grant = None;
+        let (mut grant, mut seen) = (None, Vec::new());
         for (family, key, value) in &changes.writes {
             if *family == Family::Records {
                 let header = |value| Stored::decode_for(key, value).expect("an entry").header;
@@ -191,6 +194,8 @@ impl Disk {
                 && let Some(value) = value
             {
                 grant = Some(decode_grant(value));
+            } else if *family == Family::CausalContext {
+                seen.extend(value.as_ref().and_then(|value| layout::decode_run(key, value)));
             } else if *family == Family::Superseded && value.is_some() {
                 reports += usize::from(layout::report_number(key).is_some());
             }
@@ -202,7 +207,7 @@ impl Disk {
         let now = state.clock.as_ref().map_or_else(|| self.host.clock.now(), Clock::now);
         let (slot, number, at) = (self.host.slot, state.commits + 1, Instant::now());
         let (scope, served) = grant.map(|it| (it.terms.scope, it.served)).unzip();
-        Commit { slot, number, records, reports, scope, served, at, now }
+        Commit { slot, number, records, seen, reports, scope, served, at, now }
     }
 
     fn publish(&self, state: &mut State, commit: Commit) {

@@ -82,16 +82,25 @@ pub(crate) fn read_context(
     let mut context = CausalContext::default();
     let mut actors = BTreeSet::new();
     scan_while(engine, Family::CausalContext, &[0], None, |key, value| {
-        match (key.as_chunks(), value.as_chunks()) {
-            (([actor], []), ([], [])) => actors.extend([u64::from_be_bytes(*actor)]),
-            (([actor, first], []), ([last_actor, last], [])) if key <= value => {
-                context.extend([Run(dot_from(*actor, *first), dot_from(*last_actor, *last))]);
-            }
-            _ => return Err(StorageError::damaged("context", "malformed run of counters")),
+        if let (Ok(actor), []) = (key.try_into(), value) {
+            actors.insert(u64::from_be_bytes(actor));
+        } else {
+            let malformed = || StorageError::damaged("context", "malformed run of counters");
+            context.extend([decode_run(key, value).ok_or_else(malformed)?]);
         }
         Ok(true)
     })?;
     Ok((context, actors))
+}
+
+/// Returns `None` for any other row of the context.
+pub fn decode_run(key: &[u8], value: &[u8]) -> Option<Run> {
+    match (key.as_chunks(), value.as_chunks()) {
+        (([actor, first], []), ([last_actor, last], [])) if key <= value => {
+            Some(Run(dot_from(*actor, *first), dot_from(*last_actor, *last)))
+        }
+        _ => None,
+    }
 }
 
 pub(crate) fn dot_bytes(dot: Dot) -> [[u8; 8]; 2] {

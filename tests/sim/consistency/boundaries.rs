@@ -65,6 +65,18 @@ impl Consistency {
         *beaten = version.max(*beaten);
     }
 
+    /// Records that a node has dropped a dead record.
+    pub(super) fn note_dropped(&mut self, slot: usize, key: usize, version: Version) {
+        let is_member = !self.is_site(slot);
+        let (fate, seen) = (&mut self.fates[key], &self.nodes[slot].seen);
+        fate.dropped = fate.dropped.max(Some(version));
+        for held in fate.held.iter_mut().flatten() {
+            if is_member && !seen.contains(held.header.dot) {
+                held.outlasted = held.outlasted.max(Some(version));
+            }
+        }
+    }
+
     /// Records that a disk was damaged or swapped. It now has these `records`, and if it is a
     /// site's, it serves this scope.
     pub fn disk_replaced(
@@ -79,7 +91,7 @@ impl Consistency {
             let new = records.get(&fate.key).map(|header| Held {
                 header: header.clone(),
                 write: self.ids.get(&(header.dot, header.version.uuid)).copied(),
-                dropped_before: fate.dropped,
+                outlasted: fate.dropped,
             });
             let version = |held: &Option<Held>| held.as_ref().map(|held| held.header.version);
             let (before, after) = (version(&fate.held[slot]), version(&new));
@@ -145,7 +157,7 @@ impl Consistency {
         let fate = &self.fates[*key];
         fate.held[slot].as_ref().is_some_and(|older| {
             let is_concurrent = header.causality(&older.header) != Causality::Descends;
-            Some(*floor) <= if is_concurrent { fate.dropped } else { older.dropped_before }
+            Some(*floor) <= if is_concurrent { fate.dropped } else { older.outlasted }
         })
     }
 

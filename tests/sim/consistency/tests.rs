@@ -7,6 +7,7 @@ use kvs_core::model::{
     Ancestry, Content, ContentType, Dot, Header, Key, NodeId, Prefix, SiteNumber, SiteScope,
     Timestamp, Version,
 };
+use kvs_core::proto::context::Run;
 use kvs_exemptions::Exemption;
 use kvs_runtime::telemetry::Metrics;
 use tokio::time::{Instant, advance};
@@ -29,6 +30,8 @@ struct Bench {
     checker: Consistency,
     journal: Journal,
     writes: u64,
+    /// What a node has heard of when it commits.
+    seen: Vec<Run>,
 }
 
 fn scope(write: &[&str]) -> SiteScope {
@@ -44,7 +47,8 @@ impl Bench {
     fn new() -> Self {
         let journal = Journal::default();
         let checker = Consistency::new(SITE, SITE + 1, journal.clone());
-        let mut bench = Self { checker, journal, writes: 0 };
+        let seen = vec![Run(Dot::new(0, 1), Dot::new(u64::MAX, u64::MAX))];
+        let mut bench = Self { checker, journal, writes: 0, seen };
         bench.serve(&[""]).expect("it is empty");
         bench
     }
@@ -56,7 +60,9 @@ impl Bench {
         served: Option<SiteScope>,
     ) -> Result<(), String> {
         let (at, now) = (Instant::now(), Timestamp::ZERO);
-        let commit = Commit { slot, number: 0, records, reports: 0, scope: None, served, at, now };
+        let seen = self.seen.clone();
+        let commit =
+            Commit { slot, number: 0, records, seen, reports: 0, scope: None, served, at, now };
         self.checker.follow(&commit).map_err(|breach| breach.what)
     }
 
@@ -161,6 +167,20 @@ fn a_delete_whose_tombstone_is_gone_is_still_part_of_its_transaction() {
     bench.takes(MEMBER, &[&removal(&old), &b]);
     bench.breaks(OTHER_MEMBER, &[&removal(&old)], "torn");
     bench.breaks(SITE, &[&b], "torn");
+}
+
+#[test]
+fn a_value_outlasts_its_tombstone_only_if_a_member_drops_that_without_having_heard_of_the_value() {
+    for has_heard in [false, true] {
+        let mut bench = Bench::new();
+        bench.seen.retain(|_| has_heard);
+        let [old] = bench.write(HUB, [("a", SMALL)]);
+        bench.takes(OTHER_MEMBER, &[&old]);
+        let [a, b] = bench.write(HUB, [("a", DELETE), ("b", SMALL)]);
+        bench.takes(MEMBER, &[&a, &b]);
+        bench.takes(MEMBER, &[&removal(&a)]);
+        assert_eq!(bench.commit(OTHER_MEMBER, vec![b], None).is_err(), has_heard);
+    }
 }
 
 #[test]
