@@ -124,6 +124,14 @@ fn a_tombstone_that_goes_during_a_download_tears_no_transaction() {
 
 #[test]
 #[ignore = "slow"]
+fn a_site_gets_past_the_cap_after_a_disk_has_lost_writes() {
+    for seed in [9_100_354, 9_100_418, 7_089_005_301_008] {
+        play(seed);
+    }
+}
+
+#[test]
+#[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
     let wanted = [
         ("writes taken from sites", 10.0),

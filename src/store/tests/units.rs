@@ -113,26 +113,19 @@ async fn a_sites_queue_is_cut_only_where_no_write_lacks_its_successor() {
         &[("a", "a"), ("a b", "a b")],
     ];
     for steps in cases {
-        let site = SiteNumber::new_id([7; 16]);
-        let scope = SiteScope::new(Vec::new(), vec![Prefix::parse("s").unwrap()]).unwrap();
-        let share = Arc::new(Share::new(site, scope));
-        let settings = Settings { site: Some(site), ..settings() };
-        let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
+        let opened = open_site().await;
         let store = &opened.store;
-        store.sessions().open(Timestamp::saturating(START)).await.unwrap().unwrap();
-        let search = async || {
-            let own = share.clone();
-            let read =
-                store.blocking(move |it| it.site().outbox(&own, &CausalContext::default(), false));
-            SendQueue::new(share.clone(), read.await.unwrap())
-        };
-        let mut queue = search().await;
+        let mut queue = search(store, false).await;
         for (number, (writes, expected)) in steps.iter().enumerate() {
             for txn in writes.split(' ') {
                 transact(store, txn).await;
             }
             if number == 0 {
-                assert_eq!(take_all(store, search().await).await.1, *expected, "after a restart");
+                assert_eq!(
+                    take_all(store, search(store, false).await).await.1,
+                    *expected,
+                    "after a restart"
+                );
             }
             let units;
             (queue, units) = take_all(store, queue).await;
@@ -142,10 +135,24 @@ async fn a_sites_queue_is_cut_only_where_no_write_lacks_its_successor() {
     }
 }
 
+/// The hub has been restored, so it has lost writes that it had acknowledged.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_unit_covers_an_acknowledged_write_that_is_gone_only_with_a_floor() {
+    let opened = open_site().await;
+    let store = &opened.store;
+    for txn in ["abc", "b"] {
+        transact(store, txn).await;
+    }
+    store.site().mark_sent(CausalContext::clone(&store.sessions().context())).await.unwrap();
+    for (with_floor, expected) in [(false, "acb"), (true, "acb+1")] {
+        assert_eq!(take_all(store, search(store, with_floor).await).await.1, expected);
+    }
+    opened.close();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_site_keeps_the_name_of_a_writer_only_as_long_as_the_record() {
-    let settings = Settings { site: Some(SiteNumber::new_id([7; 16])), ..settings() };
-    let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
+    let opened = open_site().await;
     let store = &opened.store;
     let ann = Author { sub: Some("ann".to_owned()), ..Author::default() };
     transact(&store.with_author(ann.into()), "abc").await;
@@ -159,6 +166,24 @@ async fn a_site_keeps_the_name_of_a_writer_only_as_long_as_the_record() {
     // This is what a write of 0.5.0 leaves behind.
     assert_eq!(name(&(c.0, header_of(store, "s/a"))), None);
     opened.close();
+}
+
+async fn open_site() -> Opened {
+    let settings = Settings { site: Some(SiteNumber::new_id([7; 16])), ..settings() };
+    let opened = Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings);
+    opened.store.sessions().open(Timestamp::saturating(START)).await.unwrap().unwrap();
+    opened
+}
+
+/// Queues the site's writes for a hub that has seen none of them.
+async fn search(store: &Store, with_floor: bool) -> SendQueue {
+    let scope = SiteScope::new(Vec::new(), vec![Prefix::parse("s").unwrap()]).unwrap();
+    let share = Arc::new(Share::new(store.shared.settings.site.unwrap(), scope));
+    let search = store.blocking(move |it| {
+        let outbox = it.site().outbox(&share, &CausalContext::default(), with_floor);
+        SendQueue::new(share, outbox.unwrap())
+    });
+    search.await
 }
 
 async fn take_all(store: &Store, mut queue: SendQueue) -> (SendQueue, String) {

@@ -308,7 +308,10 @@ impl<'a> Sender<'a> {
             // It can only get through in pieces, while someone deletes what has arrived.
             NotStored::AboveQuota if !took_all => !std::mem::replace(&mut cut.ignores_gaps, true),
             NotStored::Because(PushResult::AtCap) => {
-                (cut.runs_max, cut.holes_max) = (cut.runs_max.div_ceil(4), 0);
+                // If even a floor does not help, the last resort is one transaction in each unit.
+                let has_floor = self.connection.work().pacer.claims_floor();
+                cut.runs_max = if has_floor { cut.runs_max / 4 } else { cut.runs_max.div_ceil(4) };
+                cut.holes_max = 0;
                 false
             }
             _ => false,

@@ -23,6 +23,8 @@ pub struct Outbox {
     pub records: Vec<(Dot, Key)>,
     /// The dots to claim. The site has no record for any of them, and will never write one.
     pub gaps: CausalContext,
+    /// Those of the `gaps` that only a floor may claim.
+    pub floor: CausalContext,
     /// The site's writes that have been overwritten, and that the hub may lack. Another hub may have
     /// acknowledged them.
     pub overwritten: CausalContext,
@@ -87,7 +89,8 @@ impl SiteSide<'_> {
         records.sort_unstable();
         overwritten.remove(&seen.without(&unsent));
         overwritten.remove(&records.iter().map(|(dot, _)| Run(*dot, *dot)).collect());
-        Ok(Outbox { records, gaps, overwritten, has_replacements, position })
+        let floor = gaps.without(&unsent);
+        Ok(Outbox { records, gaps, floor, overwritten, has_replacements, position })
     }
 
     /// The site's dots up to the last one that it may have used.

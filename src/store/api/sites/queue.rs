@@ -44,6 +44,8 @@ pub struct SendQueue {
     /// The dot of each key in `records` and `parked`.
     dots: BTreeMap<Key, Dot>,
     gaps: CausalContext,
+    /// See [`Outbox::floor`].
+    floor: CausalContext,
     /// Whether a piece has been taken whose gaps have successors in the queue.
     is_split: bool,
     /// Whether a gap may have a successor that is not in the queue.
@@ -76,7 +78,7 @@ pub struct Unit {
     pub subjects: Subjects,
     /// Their dots, and those of the gaps that they stand in for.
     pub dots: CausalContext,
-    /// `dots`, and the dots in between that the hub has seen.
+    /// `dots`, and the dots in between that the hub has seen or that a floor claims.
     pub covered: CausalContext,
     /// The size of `offers`.
     pub size: UnitSize,
@@ -98,7 +100,7 @@ pub struct Taken {
 impl SendQueue {
     /// Queues those of the writes in `outbox` that the site may send.
     pub fn new(share: Arc<Share>, outbox: Outbox) -> Self {
-        let Outbox { records, overwritten: gaps, position, .. } = outbox;
+        let Outbox { records, overwritten: gaps, floor, position, .. } = outbox;
         let may_lack_successor = !gaps.is_empty();
         let mut queue = Self {
             share,
@@ -107,6 +109,7 @@ impl SendQueue {
             parked: BTreeMap::new(),
             dots: BTreeMap::new(),
             gaps,
+            floor,
             is_split: false,
             may_lack_successor,
         };
@@ -306,6 +309,8 @@ impl SendQueue {
         let mut known = unsent.clone();
         if from.is_some() && up_to.is_some() {
             known.unite(&between.intersection(&cut.seen));
+            // At the cap, a hub takes a claim of these only once it has the record before them.
+            known.unite(&between.intersection(&self.floor));
         }
         // Gaps that lie scattered among forbidden writes would not fit the hub's cap.
         for run in known.runs() {
