@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvs_core::model::causality::Causality;
 use kvs_core::model::{Header, Key, NodeId, SiteScope, Timestamp, Version};
+use kvs_core::proto::context::CausalContext;
 use kvs_exemptions::Exemption;
 use tokio::time::Instant;
 
@@ -85,7 +86,8 @@ impl Consistency {
         records: &BTreeMap<Key, Header>,
         served: SiteScope,
     ) {
-        self.nodes[slot].served = served;
+        // A repair empties the context if records are missing.
+        (self.nodes[slot].served, self.nodes[slot].seen) = (served, CausalContext::default());
         let mut lost = BTreeSet::new();
         for fate in &mut self.fates {
             let new = records.get(&fate.key).map(|header| Held {
