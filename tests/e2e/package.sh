@@ -46,9 +46,12 @@ FROM debian:bookworm-slim
 RUN apt-get update && apt-get install --yes --no-install-recommends systemd dbus curl
 CMD ["/lib/systemd/systemd"]
 IMAGE
+# With all of cgroup v1, systemd would add folders to the machine's, and make that read-only.
+cgroups=/sys/fs/cgroup
+[[ ! -d $cgroups/systemd ]] || cgroups+=/systemd
 $docker run --detach --name "$machine" --cap-add SYS_ADMIN --cap-add SYS_PTRACE \
     --security-opt seccomp=unconfined \
-    --security-opt apparmor=unconfined --cgroupns host --volume /sys/fs/cgroup:/sys/fs/cgroup \
+    --security-opt apparmor=unconfined --cgroupns host --volume "$cgroups:$cgroups" \
     --tmpfs /run:exec --tmpfs /tmp kvs-systemd >/dev/null || cannot "cannot start the container"
 for _ in {1..60}; do ! on 'systemctl is-system-running' >/dev/null 2>&1 || break; sleep 0.5; done
 on 'systemctl is-system-running' >/dev/null || cannot "systemd does not start in a container"

@@ -71,7 +71,10 @@ ldd "$bin" | awk '$3 ~ /^\// && $3 !~ /^(\/usr)?\/lib/ { print $3 }' |
 
 while IFS=: read -r _ controller path; do
     controller=${controller#name=}
-    group=/sys/fs/cgroup/${controller:-unified}${path%/}/kvs-test-$$
+    hierarchy=/sys/fs/cgroup/${controller:-unified}
+    # The list also has those that only some container has mounted.
+    mountpoint -q "$hierarchy" || continue
+    group=$hierarchy${path%/}/kvs-test-$$
     mkdir "$group"
     groups+=("$group")
     [[ $controller != cpuset ]] || cp "$group"/../cpuset.{cpus,mems} "$group"
