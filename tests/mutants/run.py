@@ -106,7 +106,8 @@ def changed_since(commit):
 def build(target):
     """Returns the executable and the working directory of each suite, such as `sim` or `store`."""
     command = ["cargo", "test", "--locked", "--no-run", "--message-format=json-render-diagnostics"]
-    command += [target, "--config=tests/sim/optimised.toml", f"--manifest-path={Path.cwd()}/Cargo.toml"]
+    # Most bugs are caught by a short script, which would not repay an optimised simulator.
+    command += [target, f"--manifest-path={Path.cwd()}/Cargo.toml"]
     # With the copy's own configuration, cargo would compile RocksDB again.
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     if done.returncode:
@@ -124,7 +125,9 @@ def run(suite, *arguments, bug=""):
     Path(SWITCH_FILE).write_text(bug)
     program, home = build(f"--test={suite}" if Path("tests", suite).is_dir() else "--lib")[suite]
     command = [program, *arguments]
-    return subprocess.run(command, cwd=home, capture_output=True, text=True, timeout=900)
+    # During the build, this variable would make cargo compile some dependencies again.
+    env = os.environ | {"CARGO_MANIFEST_DIR": os.getcwd()}
+    return subprocess.run(command, cwd=home, env=env, capture_output=True, text=True, timeout=900)
 
 
 def list_tests(suite, *arguments):
@@ -179,7 +182,7 @@ def main():
         ignore = shutil.ignore_patterns(".git", "target")
         shutil.copytree(ROOT, copy, ignore=ignore, dirs_exist_ok=True)
         os.chdir(copy)
-        os.environ.update(CARGO_MANIFEST_DIR=copy, CARGO_INCREMENTAL="0", RUST_BACKTRACE="0")
+        os.environ.update(CARGO_INCREMENTAL="0", RUST_BACKTRACE="0")
         # Property tests play the same cases as in CI, and need not shrink a failure.
         os.environ.update(PROPTEST_RNG_SEED="1", PROPTEST_MAX_SHRINK_ITERS="0")
         # So do the simulations.
