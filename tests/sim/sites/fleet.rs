@@ -171,6 +171,13 @@ impl Fleet {
         self.installs.insert(slot, install);
     }
 
+    /// Changes the join string that a site starts with. Returns the key that the members need for it.
+    pub fn new_secret(&mut self, site: usize) -> SiteKey {
+        let secret = self.rng.random();
+        self.installs.get_mut(&site).expect("it is a site").join.secret = secret;
+        SiteKey(secret)
+    }
+
     /// Does what `kvs site set` does, if the member serves.
     pub fn change_site(&mut self, member: usize, site: usize, change: SiteChange) {
         let Some(up) = self.nodes[member].up.as_mut().filter(|up| up.serves()) else { return };

@@ -14,7 +14,7 @@ mod scripts;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvs_core::model::{Content, Header, Key, SiteKey};
+use kvs_core::model::{Content, Header, Key};
 use kvs_runtime::clock::Source as _;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -172,9 +172,7 @@ impl Chain {
         fleet.report(format!("node {site} is replaced"));
         fleet.audit.count("replaced machines");
         fleet.swap_disk(site, Some(&Disk::new(fleet.nodes[site].disk.host.clone())));
-        let secret = fleet.rng.random();
-        fleet.installs.get_mut(&site).expect("it is a site").join.secret = secret;
-        self.clients.spawn(self.office.clone().rekey(site, SiteKey(secret)));
+        self.clients.spawn(self.office.clone().rekey(site, fleet.new_secret(site)));
         self.note_change(agenda, site, Mishap::Lost);
         agenda.add(SECOND, Fault::Start(site));
     }

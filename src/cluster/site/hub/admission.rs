@@ -17,7 +17,7 @@ use super::{Hub, SiteError};
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::site::below;
-use kvs_core::model::{Key, SiteKey, SiteRecord};
+use kvs_core::model::{Header, Key, SiteKey, SiteRecord, Timestamp};
 use kvs_core::proto::site::{CloseReason, DataDirectory, HubMessage};
 use kvs_store::backup::closed_key;
 use kvs_store::{StorageError, Store, WriteError};
@@ -28,12 +28,16 @@ fn started_folder(key: SiteKey) -> String {
     format!(".kvs/started/{key}")
 }
 
+fn started_key(key: SiteKey, created_at: Timestamp) -> Key {
+    key_in(&started_folder(key), created_at.micros())
+}
+
 impl Hub {
     /// Asks a site that has never been served who it is, and refuses a second machine. That machine
     /// would take over the site's dots, and make the first one's unsent writes count as discarded.
     ///
-    /// A new directory is told if its predecessor may have had unsent writes. The site then keeps
-    /// saying so, to whichever hub it goes.
+    /// A directory that takes over from another is told if that may have had unsent writes. The site
+    /// then keeps saying so, to whichever hub it goes.
     pub(super) async fn check_first_start(
         &self,
         site: &Arc<SiteRecord>,
@@ -41,7 +45,7 @@ impl Hub {
     ) -> Result<(), LinkError> {
         send(stream, &HubMessage::Identify).await?;
         let DataDirectory { created_at, has_lost_data, has_been_served } = receive(stream).await?;
-        let own = key_in(&started_folder(site.key), created_at.micros());
+        let own = started_key(site.key, created_at);
         let record = site.clone();
         let (started, was_served) =
             self.read(move |hub| (hub.started(record.key), hub.has_served_key(&record))).await;
@@ -49,8 +53,11 @@ impl Hub {
         // Before protocol 14, a first start left no other trace than the site's status.
         if started.is_empty() && !was_served? {
             let record = site.clone();
-            let may_have_lost = self.read(move |hub| hub.may_have_unsent(&record)).await?;
-            let value = if may_have_lost && !has_been_served { FOLLOWS_LOSS } else { Bytes::new() };
+            let may_have_lost = self.read(move |hub| {
+                let is_rekeyed = has_been_served && !hub.was_replaced(&record, created_at)?;
+                Ok::<_, StorageError>(!is_rekeyed && hub.may_have_unsent(&record)?)
+            });
+            let value = if may_have_lost.await? { FOLLOWS_LOSS } else { Bytes::new() };
             self.store().hub().put_internal(vec![(own.clone(), Some(value))]).await?;
             started.push(own.clone());
         }
@@ -77,6 +84,17 @@ impl Hub {
     /// by now, so both are still served. May block.
     pub(super) fn was_started_twice(&self, site: &SiteRecord) -> Result<bool, StorageError> {
         Ok(!site.scope.write().is_empty() && self.started(site.key)?.len() > 1)
+    }
+
+    /// Whether the directory that an earlier join string has started last is another one. May block.
+    fn was_replaced(&self, site: &SiteRecord, created_at: Timestamp) -> Result<bool, StorageError> {
+        let (retired, mut starts) = (self.directory().retired_keys(site.number()), Vec::new());
+        for key in retired {
+            let (range, own) = (below(&started_folder(key)), started_key(key, created_at));
+            let judge = |mark, header: &Header| Some((header.version, mark != own));
+            starts.extend(self.store().shared_ranges().find(&range, usize::MAX, judge)?);
+        }
+        Ok(starts.into_iter().max().is_some_and(|(_, is_another)| is_another))
     }
 
     /// Whether a directory that had an earlier join string may still have unsent writes. May block.

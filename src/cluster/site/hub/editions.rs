@@ -105,6 +105,8 @@ impl DatedSite {
     /// The record with other `settings`. Of too many prefixes, it has those granted first.
     fn with(&self, settings: &Settings) -> SiteRecord {
         let mut site = self.site.clone();
+        // The operator did not know of another join string, nor of the disk that was lost before it.
+        site.loss_accepted_at.take_if(|_| settings.get("key") != Some(&Value::Key(site.key)));
         let mut grants = Vec::new();
         for (name, value) in settings {
             match value {
@@ -159,7 +161,8 @@ impl Edition {
             return site.changes_from(current);
         }
         let (mut own, mut wanted) = (settings_of(site), settings_of(current));
-        let latest = changed_at.values().max();
+        // The acceptance of a loss may have changed no setting.
+        let latest = changed_at.values().max().filter(|at| Some(**at) >= site.loss_accepted_at);
         for (name, _) in changed_at.iter().filter(|(_, at)| Some(*at) == latest) {
             wanted.remove(name);
             wanted.extend(own.remove_entry(name));
@@ -279,6 +282,18 @@ mod tests {
         let [none, read, write] = [site(&["a"], &[]), site(&["a", "b"], &[]), site(&["a"], &["b"])];
         assert_eq!(merged(&read, none.clone(), write.clone()), none);
         assert_eq!(merged(&write, none.clone(), read), none);
+    }
+
+    #[test]
+    fn accepting_a_loss_beside_a_rekey_neither_covers_the_lost_disk_nor_counts_as_undone() {
+        let with_key = |key| SiteRecord { key: SiteKey([key; 32]), ..site(&[""; 0], &["a"]) };
+        let base = changed(DatedSite::new(with_key(1)), with_key(2), 5).dated;
+        let loss_accepted_at = Some(Timestamp::saturating(20));
+        let accepted = changed(base.clone(), SiteRecord { loss_accepted_at, ..with_key(2) }, 20);
+        assert_eq!(merge(&[&accepted]).unwrap().site.loss_accepted_at, loss_accepted_at);
+        let rekeyed = changed(base, with_key(3), 10);
+        assert_eq!(merge(&[&accepted, &rekeyed]).unwrap().site, with_key(3));
+        assert_eq!(accepted.undone_in(&with_key(3)), [""; 0]);
     }
 
     #[test]

@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use super::checker::{Checker, is_entry};
 use super::clients::Client;
 use super::{Chain, PREFIX};
+use crate::disk::Disk;
 use crate::plan::Plan;
 use crate::regressions;
 use crate::sites::SECOND;
@@ -52,6 +53,19 @@ impl Chain {
         self.fleet.start(site);
         self.fleet.until("the site serves", |it| it.sites[&site].up.serves()).await;
         self.fleet.pass(5 * SECOND).await;
+    }
+
+    /// Gives a site a new join string and starts it on a copy of this disk, or on an empty one.
+    async fn move_site(&mut self, site: usize, disk: Option<&Disk>) {
+        let fleet = &mut self.fleet;
+        let empty = Disk::new(fleet.nodes[site].disk.host.clone());
+        fleet.swap_disk(site, Some(disk.unwrap_or(&empty)));
+        let key = Some(fleet.new_secret(site));
+        fleet.change_site(HUB, site, SiteChange { key, ..SiteChange::default() });
+        fleet.pass(SECOND).await;
+        fleet.start(site);
+        fleet.until("it has synced", |it| it.sites[&site].site.status().is_up_to_date).await;
+        fleet.pass(5 * SECOND).await;
     }
 
     async fn is_complete(&mut self, until: Timestamp) -> bool {
@@ -110,4 +124,47 @@ fn the_acceptance_of_one_loss_does_not_cover_a_later_one() {
         chain.fleet.pass(10 * SECOND).await;
         assert!(chain.is_complete(after_the_loss).await);
     });
+}
+
+#[test]
+fn an_acceptance_does_not_cover_a_computer_that_its_member_has_not_heard_of() {
+    in_virtual_time(1, async {
+        let (other, site) = (1, 2);
+        let plan = Plan { founders: 2, ..regressions::plan(5, []) };
+        let mut chain = Chain::open(plan, &mut StdRng::seed_from_u64(1)).await;
+        let change = SiteChange { hubs: Some(addresses(&[HUB])), ..SiteChange::default() };
+        chain.fleet.change_site(HUB, site, change);
+        chain.fleet.pass(5 * SECOND).await;
+        chain.move_site(site, None).await;
+        let cut = chain.fleet.cut(&[other], &[HUB, site]);
+        chain.move_site(site, None).await;
+        let after_the_loss = chain.fleet.nodes[HUB].clock.now();
+        chain.accept_loss(other, site);
+        chain.fleet.pass(5 * SECOND).await;
+        chain.fleet.network().uncut(cut);
+        chain.fleet.pass(30 * SECOND).await;
+        assert!(!chain.is_complete(after_the_loss).await);
+        chain.accept_loss(other, site);
+        chain.fleet.pass(10 * SECOND).await;
+        assert!(chain.is_complete(after_the_loss).await);
+    });
+}
+
+#[test]
+fn going_back_to_the_old_computer_is_a_loss_but_a_new_join_string_is_not() {
+    for was_replaced in [false, true] {
+        in_virtual_time(1, async {
+            let plan = Plan { founders: 1, ..regressions::plan(4, []) };
+            let mut chain = Chain::open(plan, &mut StdRng::seed_from_u64(1)).await;
+            chain.fleet.pass(5 * SECOND).await;
+            chain.fleet.kill(SITE);
+            let old = chain.fleet.copy_disk(SITE);
+            if was_replaced {
+                chain.move_site(SITE, None).await;
+            }
+            chain.move_site(SITE, Some(&old)).await;
+            let now = chain.fleet.nodes[HUB].clock.now();
+            assert_eq!(chain.is_complete(now).await, !was_replaced);
+        });
+    }
 }
