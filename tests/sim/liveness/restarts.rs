@@ -205,7 +205,7 @@ fn a_member_that_stops_in_good_order_delivers_its_last_write() {
         // last messages would queue behind it, and so wait for it by accident.
         let distance = Duration::from_millis(50);
         run.world.network().relocate(0, Location { distance, ..Location::default() });
-        let value: String = (0..100_000).map(|_| run.rng.random_range('0'..='z')).collect();
+        let value: String = (0..500_000).map(|_| run.rng.random_range('0'..='z')).collect();
         run.demand(0, "PUT", KEY, &value).await;
         run.stop(0).await;
         assert!(run.demand(1, "GET", KEY, "").await == value, "the write has stayed behind");
