@@ -63,6 +63,8 @@ trap 'rm -rf "$work"' EXIT
 # Version 0.5.0, and one that is so old that it is refused.
 previous_release=694afc22
 oldest_release=1f5a30a6
+# The last commit on which the tests have caught all mutants.
+mutants_caught=8b443844
 releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
 
 debug=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/debug/kvs}
@@ -453,7 +455,7 @@ bench_table() {
 }
 
 run_mutants() {
-    local since=${KVS_MUTANTS_SINCE-$previous_release}
+    local since=${KVS_MUTANTS_SINCE-$mutants_caught}
     if (($# == 0)) && [[ $since ]]; then set -- --since "$since"; fi
     # A copy of the dependencies saves their build, and keeps faulty binaries away from ordinary ones.
     mkdir -p "$work/target/debug" "$CARGO_TARGET_DIR/debug"
