@@ -50,6 +50,11 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
+fn a_tombstone_that_goes_while_members_exchange_contexts_tears_no_transaction() {
+    run(Plan::draw(8_188_914_634_444));
+}
+
+#[test]
 fn the_same_seed_gives_the_same_trace() {
     let is_at_the_edge = |plan: &Plan| {
         let features = plan.topology.features();

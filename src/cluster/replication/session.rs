@@ -25,6 +25,7 @@ use kvs_core::proto::context::{Run, Sums};
 use kvs_core::proto::reconcile::{Initiator, Responder, SessionError, Step};
 use kvs_core::proto::secret::Side;
 use kvs_core::proto::wire::{self, HeaderOnly, RUNS_MAX, Request, Response};
+use kvs_store::feed::FeedPosition;
 use kvs_store::{ContextSnapshot, Exchange, Store};
 
 /// Initiates a session. Returns a result even if it fails.
@@ -159,7 +160,7 @@ impl Pull<'_> {
             return Err(shared.clock_error());
         }
         // The peer's clock has moved on during that wait, which must not count as skew.
-        let (own, own_sums) =
+        let (own, own_sums, began) =
             snapshot_context(shared, clock.plus(shared.clock.instant() - arrived)).await?;
         let Response::Sums(high_water, sums) =
             call(stream, &Request::Sums(own.high_water, own_sums.clone())).await?
@@ -176,7 +177,7 @@ impl Pull<'_> {
         )
         .await?;
         shared.metrics.sync_context_bytes.inc_by(stream.bytes_sent() + stream.bytes_received());
-        let mut transfer = Transfer::new(shared, connection, stream, opened);
+        let mut transfer = Transfer::new(shared, connection, stream, opened, began);
         self.initiator = Initiator::new(shared.limits, transfer.exchange.theirs());
         // Any error must return before `finish` unites the contexts. Otherwise the writes that did
         // not arrive would count as seen, and so as deleted.
@@ -361,12 +362,12 @@ async fn serve(
     let Request::Sums(high_water, sums) = wire::decode(&asked?)? else {
         return Err(StreamError::unexpected());
     };
-    let (own, own_sums) = snapshot_context(shared, peer_clock()).await?;
+    let (own, own_sums, began) = snapshot_context(shared, peer_clock()).await?;
     send(stream, &Response::Sums(own.high_water, own_sums.clone())).await?;
     let opened =
         exchange_contexts(shared, id, (own, own_sums), (high_water, sums), stream, Side::Acceptor)
             .await?;
-    let mut transfer = Transfer::new(shared, connection, stream, opened);
+    let mut transfer = Transfer::new(shared, connection, stream, opened, began);
     let (first, last) = answer_requests(shared, connection, &mut transfer).await?;
     transfer.fetch_up_to(Lane::Large).await?;
     transfer.merge_deferred().await?;
@@ -445,17 +446,19 @@ async fn merge_received(
     Ok(Response::Stored)
 }
 
-/// Checks the peer's `clock` and takes a snapshot of the local context.
+/// Checks the peer's `clock` and takes a snapshot of the local context. Also returns a position in the
+/// feed from before that, since the snapshot cannot explain a later removal.
 async fn snapshot_context(
     shared: &Shared,
     clock: Timestamp,
-) -> Result<(ContextSnapshot, Sums), StreamError> {
+) -> Result<(ContextSnapshot, Sums, FeedPosition), StreamError> {
+    let began = shared.store.feed().position();
     let opened = shared.store.sessions().open(clock).await;
     let Some(own) = opened.map_err(|error| merge_error(&shared.store, error.into()))? else {
         return Err(shared.clock_error());
     };
     let sums = own.context.sums();
-    Ok((own, sums))
+    Ok((own, sums, began))
 }
 
 /// Reconstructs the peer's context and starts the exchange. Keep the returned permits until it

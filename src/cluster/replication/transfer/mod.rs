@@ -82,6 +82,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         connection: &'a PeerConnection,
         stream: &'a mut Stream,
         (mut exchange, permits): (Exchange, Vec<OwnedSemaphorePermit>),
+        began: FeedPosition,
     ) -> Self {
         if connection.link.protocol() >= UNITS_PROTOCOL {
             let failures = shared.failures.lock().get(&connection.peer().id).copied();
@@ -97,7 +98,7 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
             lacking: BTreeMap::new(),
             unmerged: Vec::new(),
             merge_at: None,
-            told: shared.store.feed().position(),
+            told: began,
             messages: PhantomData,
         }
     }
