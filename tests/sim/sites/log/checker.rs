@@ -59,6 +59,8 @@ struct Write {
     is_acked: bool,
     /// Whether some node has had it from a disk that was rolled back or damaged.
     is_restored: bool,
+    /// Whether the last member that had it has lost it. Its writer may have sent it again since.
+    was_lost_by_members: bool,
     /// Whether its disk had forgotten a start, so that its dot may lie below that start's floor.
     may_be_covered: bool,
 }
@@ -182,12 +184,17 @@ impl Checker {
                 }
             }
             Event::Changed { slot, mishap, at, records } => {
+                let mut arrived = Vec::from_iter(self.entries.values().copied());
+                arrived.retain(|entry| self.has_reached_a_member(*entry));
                 self.change_disk(*slot, *mishap);
                 for (key, header) in records {
                     self.hold(*slot, key, header, *at);
                     if let Some(&write) = self.ids.get(&(key.clone(), header.version.uuid)) {
                         self.writes[write].is_restored = true;
                     }
+                }
+                for entry in arrived {
+                    self.writes[entry].was_lost_by_members |= !self.has_reached_a_member(entry);
                 }
             }
             Event::Appended { id, hash } => drop(self.entry(id, *hash)?),
@@ -242,6 +249,7 @@ impl Checker {
             is_told_missing: false,
             is_acked: false,
             is_restored: false,
+            was_lost_by_members: false,
             may_be_covered: self.disks.entry(slot).or_default().has_forgotten_a_start,
         });
         let Some((writer, ..)) = parse(key.as_str()) else { return Ok(()) };
@@ -419,12 +427,16 @@ impl Checker {
     }
 
     fn check_report(&self, entry: usize) -> Verdict {
-        let Write { key, version, is_acked, is_restored, .. } = &self.writes[entry];
+        let Write { key, version, is_acked, is_restored, was_lost_by_members, .. } =
+            &self.writes[entry];
         // A site rightly reports an entry that the members have lost with a disk.
         let is_consumed = *is_acked && self.has_reached_a_member(entry);
         let holds = !is_consumed || !self.reported.contains(&(key.clone(), version.uuid));
         // To a restored disk the entry looks unsent, and its tombstone may be gone by then.
-        let exemptions = [(Exemption::RestoredEntry, *is_restored)];
+        let exemptions = [
+            (Exemption::RestoredEntry, *is_restored),
+            (Exemption::LostByMembers, *was_lost_by_members),
+        ];
         self.judge(entry, "an acknowledged entry is reported as a lost write", holds, exemptions)
     }
 
