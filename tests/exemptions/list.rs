@@ -71,7 +71,7 @@ exemptions! {
         "another node has overwritten or deleted one of a site's writes, and the site's hub has \
          neither version";
     LateOlderValue: "PROMISES.md",
-        "a member has [dropped a tombstone](#deletes) before it heard of an older value";
+        "a tombstone [has gone](#deletes), and a member has not yet heard of the older value";
     TornByDisk(provoked): "PROMISES.md", "a disk is damaged, restored or rolled back";
 
     // Retries and swaps

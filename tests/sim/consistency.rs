@@ -79,8 +79,8 @@ struct Held {
     header: Header,
     /// `None` if a repair has made the record.
     write: Option<usize>,
-    /// The greatest dead record that was dropped before this one arrived, or by a member that had not
-    /// heard of this one. Nothing is left that would remove it.
+    /// The greatest dead record that was dropped before this one arrived, or that a member lacked which
+    /// had not heard of this one. Nothing is left that would remove it.
     outlasted: Option<Version>,
 }
 
@@ -351,6 +351,9 @@ impl Consistency {
         }
         let writes = unit.writes.clone();
         self.checks.atomic += u64::from(unit.slot != slot);
+        for &write in &writes {
+            self.note_gone(slot, self.writes[write].key, self.writes[write].floor);
+        }
         self.require(slot, shown, &writes, now, "a transaction is torn")
     }
 

@@ -68,11 +68,17 @@ impl Consistency {
 
     /// Records that a node has dropped a dead record.
     pub(super) fn note_dropped(&mut self, slot: usize, key: usize, version: Version) {
+        self.fates[key].dropped = self.fates[key].dropped.max(Some(version));
+        self.note_gone(slot, key, version);
+    }
+
+    /// If a member does without a dead record that has been dropped, it can remove only those older
+    /// values that it has heard of.
+    pub(super) fn note_gone(&mut self, slot: usize, key: usize, version: Version) {
         let is_member = !self.is_site(slot);
         let (fate, seen) = (&mut self.fates[key], &self.nodes[slot].seen);
-        fate.dropped = fate.dropped.max(Some(version));
-        for held in fate.held.iter_mut().flatten() {
-            if is_member && !seen.contains(held.header.dot) {
+        if is_member && fate.held[slot].is_none() && fate.dropped >= Some(version) {
+            for held in fate.held.iter_mut().flatten().filter(|it| !seen.contains(it.header.dot)) {
                 held.outlasted = held.outlasted.max(Some(version));
             }
         }

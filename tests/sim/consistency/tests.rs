@@ -170,15 +170,16 @@ fn a_delete_whose_tombstone_is_gone_is_still_part_of_its_transaction() {
 }
 
 #[test]
-fn a_value_outlasts_its_tombstone_only_if_a_member_drops_that_without_having_heard_of_the_value() {
-    for has_heard in [false, true] {
+fn a_value_outlasts_its_tombstone_only_if_a_member_lacks_that_without_having_heard_of_the_value() {
+    for (has_heard, drops) in [(false, MEMBER), (false, HUB), (true, MEMBER), (true, HUB)] {
         let mut bench = Bench::new();
-        bench.seen.retain(|_| has_heard);
         let [old] = bench.write(HUB, [("a", SMALL)]);
         bench.takes(OTHER_MEMBER, &[&old]);
         let [a, b] = bench.write(HUB, [("a", DELETE), ("b", SMALL)]);
-        bench.takes(MEMBER, &[&a, &b]);
-        bench.takes(MEMBER, &[&removal(&a)]);
+        bench.seen.retain(|_| has_heard);
+        bench.takes(drops, &[&a, &b]);
+        bench.takes(drops, &[&removal(&a)]);
+        bench.takes(MEMBER, &[&b]);
         assert_eq!(bench.commit(OTHER_MEMBER, vec![b], None).is_err(), has_heard);
     }
 }
