@@ -180,6 +180,11 @@ impl Cursor {
         Notice { is_late, gaps }
     }
 
+    /// Undoes the closing of a run, so that the next entry tells of its unknown end again.
+    pub fn reopen(&mut self, run: u64) {
+        self.0.entry(run).and_modify(|progress| progress.is_closed = false);
+    }
+
     fn through(&self, run: u64) -> u64 {
         self.0.get(&run).map_or(0, |it| it.through)
     }

@@ -105,6 +105,9 @@ impl Store {
                 }
                 let body = Some(shared.scanned_value(&key, &stored, values)?);
                 page.bytes += bytes;
+                for end in notice.gaps.iter().filter(|gap| gap.count.is_none()) {
+                    shared.run_ends.lock().tell(id.writer, end.first.run, shared.clocks.uptime());
+                }
                 page.entries.push((key, Entry { header: stored.header, body }, notice));
                 Ok(ScanStep::Next)
             };
@@ -166,6 +169,12 @@ fn acknowledge(
         for (key, id) in of_writer {
             let Some(stored) = batch.live(key)? else { continue };
             for gap in cursor.advance(id, batch.now).gaps {
+                let is_told = gap.count.is_some()
+                    || batch.shared.run_ends.lock().pass(writer, gap.first.run, batch.uptime);
+                if !is_told {
+                    cursor.reopen(gap.first.run);
+                    continue;
+                }
                 // The consumer may just have acknowledged out of order.
                 if !has_entry(batch.shared, format!("{writer}{}", gap.first).as_bytes(), key)? {
                     done.gaps.push((id.writer.to_owned(), gap));

@@ -16,7 +16,7 @@ use crate::format::expiry::read_index;
 use crate::format::meta;
 use crate::state::{
     AdmissionState, AuditLog, BackupWorker, CachedMeta, CausalState, DiskState, FeedState,
-    FeedWindow, Holds, Identity, LargeReads, OwnReports, PatchTurns, RecordCache, Root,
+    FeedWindow, Holds, Identity, LargeReads, OwnReports, PatchTurns, RecordCache, Root, RunEnds,
     RunningScans, SavedTree, SitesState, SyncState, SystemState, Tree, VoteState, identity,
 };
 use crate::types::{Change, Settings, WriteError};
@@ -66,6 +66,7 @@ pub(crate) struct Shared {
     pub disk: Mutex<DiskState>,
     pub feed: FeedState,
     pub holds: Mutex<Arc<Holds>>,
+    pub run_ends: Mutex<RunEnds>,
     pub sites: SitesState,
     pub sync: SyncState,
     pub system: SystemState,
@@ -126,6 +127,7 @@ impl Shared {
             clocks,
             feed: FeedState::new(window, settings.feed_entries_max),
             holds: Arc::new(Holds::none()).into(),
+            run_ends: Mutex::default(),
             sites: SitesState::load(engine.as_ref(), settings)?,
             sync: SyncState::load(engine.as_ref())?,
             system: SystemState::load(engine.as_ref())?,

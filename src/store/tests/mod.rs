@@ -6,6 +6,7 @@ mod damage;
 mod dead;
 mod expiry;
 mod feed;
+mod log;
 mod model_based;
 mod past;
 mod patches;

@@ -1,0 +1,60 @@
+//! What an acknowledgement takes for told.
+
+use kvs_core::model::Prefix;
+use kvs_core::model::log::{EntryId, Place};
+
+use super::*;
+use crate::LogQuery;
+
+fn id(run: u64, number: u64) -> Key {
+    EntryId { writer: "sales/shop@", place: Place { run, number }, follows: None }.key(0).unwrap()
+}
+
+async fn arrive(store: &Store, run: u64, number: u64) {
+    store.write(put(id(run, number).as_str(), b"sold")).await.unwrap();
+}
+
+async fn acknowledge(store: &Store, run: u64, number: u64) {
+    assert_eq!(store.acknowledge([id(run, number)].into()).await.unwrap().deleted, 1);
+}
+
+/// Reads a page, and returns the runs whose ends it calls unknown.
+async fn unknown_ends(store: &Store) -> Vec<u64> {
+    let query = LogQuery { prefix: Prefix::all(), after: None, limit: 10, bytes_max: 1 << 20 };
+    let page = store.blocking(move |it| it.read_log(&query, |_| Ok(true))).await.unwrap();
+    let gaps = page.entries.iter().flat_map(|(.., notice)| &notice.gaps);
+    gaps.filter(|gap| gap.count.is_none()).map(|gap| gap.first.run).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_end_that_becomes_known_between_a_page_and_its_acknowledgement_is_told_once() {
+    on_both(|opened, _| async move {
+        let store = &opened.store;
+        arrive(store, 2, 1).await;
+        assert_eq!(unknown_ends(store).await, []);
+        arrive(store, 1, 1).await;
+        acknowledge(store, 1, 1).await;
+        acknowledge(store, 2, 1).await;
+        for (number, expected) in [(2, vec![1]), (3, vec![])] {
+            arrive(store, 2, number).await;
+            assert_eq!(unknown_ends(store).await, expected);
+            acknowledge(store, 2, number).await;
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_only_takes_acknowledgements_closes_an_end_in_time() {
+    on_both(|opened, clock| async move {
+        let store = &opened.store;
+        for (run, number) in [(1, 1), (2, 1), (2, 2)] {
+            arrive(store, run, number).await;
+            acknowledge(store, run, number).await;
+            clock.pass(Duration::from_secs(600));
+        }
+        arrive(store, 2, 3).await;
+        assert_eq!(unknown_ends(store).await, []);
+    })
+    .await;
+}
