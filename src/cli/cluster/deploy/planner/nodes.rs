@@ -14,8 +14,9 @@ use crate::cluster::deploy::{Command, Files, Situation, refusal, report};
 use crate::error::Result;
 use kvs_client::api::{QuorumStatus, VoterState};
 
-/// How long a member that has just been locked out may take to count as down.
-const DOWN_SECONDS: u32 = 20;
+/// How long a member that has just been locked out may take to count as down. That is seven probe
+/// periods, which the guides raise to 5 s for slow links.
+const DOWN_SECONDS: u32 = 40;
 
 impl Host<'_> {
     /// Returns the files that take a restart.
