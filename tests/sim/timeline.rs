@@ -36,10 +36,11 @@ impl Timeline {
 
     /// Formats the events for one key, interleaved with node and network events.
     pub fn about(&self, key: Option<&Key>) -> String {
-        let matters = |line: &&Line| line.key.is_none() || line.key.as_ref() == key;
+        let shows_all = crate::number("KVS_SIM_ALL_KEYS") == Some(1);
+        let matters = |line: &&Line| shows_all || line.key.is_none() || line.key.as_ref() == key;
         let mut lines: Vec<_> = self.lines.iter().filter(matters).collect();
         lines.sort_by_key(|line| line.at);
-        let printed = &lines[lines.len().saturating_sub(LINES_MAX)..];
+        let printed = &lines[if shows_all { 0 } else { lines.len().saturating_sub(LINES_MAX) }..];
         let mut text = String::new();
         if printed.len() < lines.len() {
             let _ =
