@@ -123,6 +123,11 @@ fn a_tombstone_that_goes_during_a_download_tears_no_transaction() {
 }
 
 #[test]
+fn a_hub_that_is_rolled_back_during_a_comparison_tears_no_transaction() {
+    play(10_200_053);
+}
+
+#[test]
 #[ignore = "slow"]
 fn a_site_gets_past_the_cap_after_a_disk_has_lost_writes() {
     for seed in [9_100_354, 9_100_418, 7_089_005_301_008] {

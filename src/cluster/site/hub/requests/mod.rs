@@ -104,9 +104,9 @@ impl Responder<'_> {
             SiteRequest::Subjects(subjects) => return self.note_subjects(subjects),
             SiteRequest::Stage(offers) => return self.stage(offers),
             SiteRequest::Commit(hash) => self.commit(hash).await?,
-            SiteRequest::Position => position(Some(self.hub.store().feed().position())),
+            SiteRequest::Position => position(self.hub, Some(self.hub.store().feed().position())),
             SiteRequest::Changes { since, with_values } => {
-                position(self.send_changes(since, with_values).await?)
+                position(self.hub, self.send_changes(since, with_values).await?)
             }
             SiteRequest::Compare(ranges) => return self.compare(ranges.into()).await,
             SiteRequest::Fetch(key, holding, progress) => {
@@ -198,7 +198,8 @@ impl Responder<'_> {
         since: Position,
         with_values: bool,
     ) -> Result<Option<FeedPosition>, LinkError> {
-        let since = FeedPosition { epoch: since.epoch, position: since.position };
+        let since =
+            FeedPosition { epoch: own_epoch(self.hub, since.epoch), position: since.position };
         let _only_one = self.connection.changing.lock().await;
         self.hub.store().feed().position_after_barrier().await;
         let read = self.run_throttled(move |store, share| {
@@ -299,8 +300,16 @@ impl Responder<'_> {
     }
 }
 
-fn position(at: Option<FeedPosition>) -> HubResponse {
-    HubResponse::Position(at.map(|FeedPosition { epoch, position }| Position { epoch, position }))
+fn position(hub: &Hub, at: Option<FeedPosition>) -> HubResponse {
+    let told =
+        |at: FeedPosition| Position { epoch: own_epoch(hub, at.epoch), position: at.position };
+    HubResponse::Position(at.map(told))
+}
+
+/// Turns the feed's epoch into one that only this process accepts, or back. A disk that was rolled
+/// back keeps its epoch, and uses the same positions for other changes.
+fn own_epoch(hub: &Hub, epoch: u64) -> u64 {
+    epoch ^ hub.0.node.me.started_at.micros()
 }
 
 /// Runs `work` on one of the blocking threads that all sites share, and adds its time to `worked`.
