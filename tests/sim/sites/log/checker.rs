@@ -69,9 +69,10 @@ struct Write {
 struct Held {
     /// `None` for a tombstone.
     write: Option<usize>,
+    /// A copy of the write on another disk may have been restamped.
+    version: Version,
     /// The event that has put it there.
     since: usize,
-
     at: Instant,
 }
 
@@ -262,7 +263,7 @@ impl Checker {
 
     fn hold(&mut self, slot: usize, key: &Key, header: &Header, at: Instant) {
         let write = self.ids.get(&(key.clone(), header.version.uuid)).copied();
-        let held = Held { write, since: self.now, at };
+        let held = Held { write, version: header.version, since: self.now, at };
         self.disks.entry(slot).or_default().held.insert(key.clone(), held);
     }
 
@@ -302,9 +303,9 @@ impl Checker {
 
     /// Whether a disk has had this write, or something that has replaced it.
     fn has(&self, slot: usize, write: usize) -> bool {
-        let is_newer =
-            |it: usize| it >= write || self.writes[it].version > self.writes[write].version;
-        self.held(slot, write).is_some_and(|held| held.write.is_none_or(is_newer))
+        self.held(slot, write).is_some_and(|held| {
+            held.write.is_none_or(|it| it >= write) || held.version > self.writes[write].version
+        })
     }
 
     /// Whether a floor from before a rollback may have turned this write into a lost-write report.
