@@ -382,6 +382,18 @@ impl World {
         // reach some peers and need a session to reach the rest.
         tokio::time::sleep(STAY / 2 + self.transfer_time()).await;
         self.wait_until("all are reached", |it| it.all_agree() && it.all_are_reached()).await;
+        // Offers that were queued before can still name values that a session has brought since.
+        for moves_max in [u64::MAX; 5].into_iter().chain([0]) {
+            let moved = self.records_moved();
+            self.rest(dropped, moves_max).await;
+            if self.records_moved() == moved {
+                break;
+            }
+        }
+    }
+
+    /// Checks for a while that the nodes keep their values, and move at most this many records.
+    async fn rest(&mut self, dropped: u64, moves_max: u64) {
         let (moved, end) = (self.records_moved(), Instant::now() + STAY);
         let then = self.nodes[0].clock.now().plus(STAY);
         let before = self.live_at(&self.nodes[0], then);
@@ -390,7 +402,7 @@ impl World {
             let agree = self.all_hold_the_same() || !self.up().all(Up::is_settled);
             let moves = self.records_moved() - moved;
             // Nodes drop dead records at different times.
-            let rests = (agree && moves == 0) || self.dropped() > dropped;
+            let rests = (agree && moves <= moves_max) || self.dropped() > dropped;
             let is_same = self.nodes.iter().all(|node| self.live_at(node, then) == before);
             if !rests || !is_same {
                 let what = format!(
