@@ -93,6 +93,9 @@ struct Fate {
     held: Vec<Option<Held>>,
     /// The greatest dead record that any node has dropped.
     dropped: Option<Version>,
+    /// Whether a write has been restamped, and whether a record has come back with a copy of a disk.
+    is_restamped: bool,
+    is_restored: bool,
 }
 
 impl Fate {
@@ -188,7 +191,8 @@ impl Consistency {
     fn index_of(&mut self, key: &Key) -> usize {
         *self.keys.entry(key.clone()).or_insert_with(|| {
             let (key, held) = (key.clone(), vec![None; self.nodes.len()]);
-            self.fates.push(Fate { key, writes: BTreeSet::new(), held, dropped: None });
+            let (writes, dropped, is_restamped, is_restored) = Default::default();
+            self.fates.push(Fate { key, writes, held, dropped, is_restamped, is_restored });
             self.fates.len() - 1
         })
     }
@@ -263,6 +267,7 @@ impl Consistency {
     /// Records that a node whose clock was fast has replaced `old` with a lower version.
     fn lower(&mut self, key: usize, old: &Header, to: Version) {
         let fate = &mut self.fates[key];
+        fate.is_restamped = true;
         for index in fate.writes_from(Some(to)).collect::<Vec<_>>() {
             let write = &mut self.writes[index];
             // A clone has unsent writes of its original, and restamps them too.

@@ -261,7 +261,7 @@ impl World {
         let ((disk, replay), node) = (&self.copies[&of], &mut self.nodes[slot]);
         node.disk = Arc::new(disk.copy(node.disk.host.clone()));
         node.was_started = true;
-        // A watcher cannot detect that the disk was swapped for a copy, so reset it.
+        // A watcher cannot detect that the disk was swapped for a copy; see KNOWN-ISSUES.md.
         node.mirror.iter().for_each(Mirror::forget);
         lock(&self.audit).disk_lost(slot, replay.clone());
         if of != slot {

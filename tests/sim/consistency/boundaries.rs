@@ -9,7 +9,7 @@ use kvs_core::proto::context::CausalContext;
 use kvs_exemptions::Exemption;
 use tokio::time::Instant;
 
-use super::{Consistency, Held, Write};
+use super::{Consistency, Fate, Held, Write};
 use crate::disk::Journal;
 
 pub(super) const BOUNDARIES: [Exemption; 5] = [
@@ -105,7 +105,13 @@ impl Consistency {
             let (before, after) = (version(&fate.held[slot]), version(&new));
             let was_held = |floor| after < Some(floor) && Some(floor) <= before;
             lost.extend(fate.writes.iter().filter(|it| was_held(it.0)).map(|it| it.1));
+            fate.is_restored |= after.is_some() && after != before;
             fate.held[slot] = new;
+        }
+        for key in 0..self.fates.len() {
+            if let Some(dropped) = self.fates[key].dropped {
+                self.note_gone(slot, key, dropped);
+            }
         }
         if !self.is_site(slot) {
             lost.iter().for_each(|write| self.writes[*write].is_lost = true);
@@ -144,9 +150,13 @@ impl Consistency {
         let is_revived = is_removal && self.writes[shown].excuse == Some(Exemption::LateOlderValue);
         // A site follows its hub back to the older values, key by key.
         let is_undone = write.is_lost && self.is_site(slot);
+        // A write can be restamped to before the one that it has replaced, if no peer has had that. If
+        // a copy of the disk has it, each of the two then displaces the other.
+        let Fate { is_restamped, is_restored, .. } = self.fates[write.key];
+        let is_copied = (is_restamped && is_restored) || cloned.contains(&write.header.origin);
         let reasons = [
             (Exemption::LateOlderValue, is_revived || self.has_outlived_tombstone(slot, missing)),
-            (Exemption::TornByDisk, is_undone || cloned.contains(&write.header.origin)),
+            (Exemption::TornByDisk, is_undone || is_copied),
             (Exemption::ForbiddenWrite, self.is_forbidden(missing) || is_straggler),
             (Exemption::BeatenWrite, is_beaten && !self.is_site(slot)),
             (
