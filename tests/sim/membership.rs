@@ -1,6 +1,6 @@
 //! Stress tests for membership: large clusters, heavy packet loss and known SWIM pitfalls.
 //!
-//! - `KVS_SIM_MEMBERS`: overrides the default cluster sizes (`tests/long.sh members` uses 200)
+//! - `KVS_SIM_MEMBERS`: overrides the default cluster sizes (`tests/long.sh members` uses 100)
 //! - `KVS_SIM_FIRST` (0): first seed
 //! - `KVS_SIM_SEEDS` (1): seeds per test
 
