@@ -31,7 +31,7 @@ async fn an_end_that_becomes_known_between_a_page_and_its_acknowledgement_is_tol
     on_both(|opened, _| async move {
         let store = &opened.store;
         arrive(store, 2, 1).await;
-        assert_eq!(unknown_ends(store).await, []);
+        assert_eq!(unknown_ends(store).await, [0_u64; 0]);
         arrive(store, 1, 1).await;
         acknowledge(store, 1, 1).await;
         acknowledge(store, 2, 1).await;
@@ -54,7 +54,7 @@ async fn a_member_that_only_takes_acknowledgements_closes_an_end_in_time() {
             clock.pass(Duration::from_secs(600));
         }
         arrive(store, 2, 3).await;
-        assert_eq!(unknown_ends(store).await, []);
+        assert_eq!(unknown_ends(store).await, [0_u64; 0]);
     })
     .await;
 }
