@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use super::Audit;
 use super::asked::{Answer, Asked, Attempt, Request};
+use super::disks::Made;
 
 /// Number of requests per node that clients can pick from when retrying.
 const RECENT_MAX: usize = 200;
@@ -212,9 +213,16 @@ impl Audit {
     pub(super) fn is_answered_before(&mut self, number: u64, answer: &Answer) -> bool {
         let Some(named) = self.retries.of(number) else { return false };
         let first = named.answer.clone().filter(|_| named.number == number);
-        let was_given = named.answers.iter().any(|(given, _)| answer.repeats(given));
+        let same = named.answers.iter().filter(|(given, _)| answer.repeats(given));
+        let (given_on, disk) = (same.map(|(_, disk)| *disk).max(), named.disk);
+        let name @ (uuid, slot) = self.retries.by_attempt[&number];
+        // While timestamps only count up, a disk that was rolled back can give a write the same one again.
+        let is_written_again = |made: &Made| {
+            !made.is_restamp && (made.header.version.uuid, made.disk) == (uuid, (slot, disk))
+        };
+        let was_given =
+            given_on.is_some_and(|it| it == disk || !self.writes.values().any(is_written_again));
         if let Some(first) = first.filter(|first| !answer.repeats(first)) {
-            let name = self.retries.by_attempt[&number];
             self.differs(&name, &first, answer);
         }
         if was_given {
