@@ -177,8 +177,11 @@ run_page() {
     local look=("$kvs_tools/pytest/bin/python3" tests/e2e/page/look.py)
     [[ -x ${look[0]} ]] || cannot "cannot install Playwright; it needs python3 with venv, and PyPI"
     export KVS_TEST_BIN=${1:-$release}
-    tests/e2e/pytest.sh "$KVS_TEST_BIN" page -m long || return 1
-    "${look[@]}" screens "$CARGO_TARGET_DIR/page" && "${look[@]}" measure
+    # Chromium drops its requests when an interface comes or goes, as Docker's do in another check.
+    local apart=(unshare -Urn sh -c 'ip link set lo up && exec "$@"' -)
+    "${apart[@]}" true 2>/dev/null || apart=()
+    "${apart[@]}" tests/e2e/pytest.sh "$KVS_TEST_BIN" page -m long || return 1
+    "${apart[@]}" "${look[@]}" screens "$CARGO_TARGET_DIR/page" && "${apart[@]}" "${look[@]}" measure
 }
 
 run_consul() {
