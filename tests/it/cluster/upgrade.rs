@@ -180,7 +180,6 @@ async fn operate(nodes: &[Node], builds: &[OsString], source: &Source, follower:
         let label = uuid::Uuid::now_v7().to_string();
         source.write("till.conf", &label);
         let run = |arguments: &[&str]| command(build, member, arguments);
-        member.client.sync().await;
         run(&["apply", &source.path(""), "app", "--private", "--label", &label]).expect(0);
         // An apply on a member that has not heard of this one would compete with it.
         for key in ["till.conf", ".kvs-manifest/0", ".kvs-manifest/head"] {
@@ -265,6 +264,10 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
     let_work(&rounds).await;
     for load in &mut loads {
         load.finish().await;
+    }
+    // Under load, members on a busy machine can turn this session away for others until it times out.
+    for member in &nodes[..SHOP] {
+        member.client.sync().await;
     }
 
     let rounds = rounds.load(Relaxed);
