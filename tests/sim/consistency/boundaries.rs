@@ -93,7 +93,11 @@ impl Consistency {
         served: SiteScope,
     ) {
         // A repair empties the context if records are missing.
-        (self.nodes[slot].served, self.nodes[slot].seen) = (served, CausalContext::default());
+        self.nodes[slot].seen = CausalContext::default();
+        // A repaired site serves nothing at first. It shows what is torn once it serves again.
+        if served != SiteScope::default() {
+            self.nodes[slot].served = served.clone();
+        }
         let mut lost = BTreeSet::new();
         for fate in &mut self.fates {
             let new = records.get(&fate.key).map(|header| Held {
@@ -130,6 +134,7 @@ impl Consistency {
         for write in excused {
             self.writes[write].excuse = Some(Exemption::TornByDisk);
         }
+        self.nodes[slot].served = served;
     }
 
     /// Returns why a node may show one write although another is `missing`.

@@ -262,3 +262,16 @@ fn a_damaged_disk_excuses_only_what_it_has_torn() {
     assert_eq!(bench.exempt(), [Exemption::TornByDisk]);
     bench.breaks(MEMBER, &[&c], "torn");
 }
+
+#[test]
+fn a_damaged_site_is_excused_although_it_serves_nothing_at_first() {
+    let mut bench = Bench::new();
+    let [a, b] = bench.write(HUB, [("a", SMALL), ("b", SMALL)]);
+    let [c, _] = bench.write(HUB, [("c", SMALL), ("d", SMALL)]);
+    bench.takes(SITE, &[&a, &b]);
+    let left = BTreeMap::from([(a.0.clone(), a.1.clone().expect("a header"))]);
+    bench.checker.disk_replaced(SITE, &left, SiteScope::default());
+    bench.serve(&[""]).expect("the disk has torn it");
+    assert_eq!(bench.exempt(), [Exemption::TornByDisk]);
+    bench.breaks(SITE, &[&c], "torn");
+}
