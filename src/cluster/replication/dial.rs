@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{AbortHandle, Abortable, Aborted, BoxFuture, abortable};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::Instant;
@@ -30,13 +30,15 @@ struct Attempts {
     since: Instant,
     /// `None` while a dial is under way.
     next_at: Option<Instant>,
+    /// Ends the latest dial, if that was *blind*: no answered ping came before it.
+    blind: Option<AbortHandle>,
 }
 
 pub(super) struct Dials {
     shared: Arc<Shared>,
     dialer: Arc<dyn Dialer>,
     attempts: BTreeMap<(NodeId, SocketAddr), Attempts>,
-    under_way: FuturesUnordered<BoxFuture<'static, (Member, Dialed)>>,
+    under_way: FuturesUnordered<Abortable<BoxFuture<'static, (Member, Dialed)>>>,
 }
 
 impl Dials {
@@ -47,21 +49,36 @@ impl Dials {
     /// Dials a member that gossip has found, unless it is too soon after a failure.
     pub(super) fn on_found(&mut self, Found { member, round_trip, .. }: Found) {
         let now = self.shared.clock.instant();
+        if round_trip.is_some() {
+            self.give_up_blind_dials(member.id);
+        }
         let attempts = self.attempts.get(&(member.id, member.peer));
         // A member that has restarted may have been repaired.
         if !attempts.is_some_and(|it| it.member == member && it.next_at > Some(now)) {
-            self.dial(member, DIAL_WAIT + round_trip.unwrap_or_default() * PINGS_PER_DIAL);
+            self.dial(member, round_trip);
+        }
+    }
+
+    /// A blind dial may have begun in a partition that has just ended. QUIC doubles the pause before
+    /// each retransmission, so a new dial gets through sooner.
+    fn give_up_blind_dials(&mut self, member: NodeId) {
+        let now = self.shared.clock.instant();
+        for attempts in self.attempts.values_mut().filter(|it| it.member.id == member) {
+            if let Some(dial) = attempts.blind.take() {
+                dial.abort();
+                attempts.next_at = Some(now);
+            }
         }
     }
 
     /// Dials a member for an operator, who should not have to wait for a pause.
     pub(super) fn dial_now(&mut self, member: Member) {
-        self.dial(member, DIAL_WAIT);
+        self.dial(member, None);
     }
 
     /// Does nothing if the member has this node's name, is connected, or is being dialed. Two
     /// connections in the same direction could each replace the other.
-    fn dial(&mut self, member: Member, within: Duration) {
+    fn dial(&mut self, member: Member, round_trip: Option<Duration>) {
         if member.name == self.shared.me.name {
             return;
         }
@@ -80,16 +97,19 @@ impl Dials {
         if self.attempts.len() >= 2 * MEMBERS_MAX {
             self.attempts.retain(|_, attempts| attempts.next_at.is_none());
         }
-        self.attempts.insert(key, Attempts { member: member.clone(), since, next_at: None });
-        let dialer = self.dialer.clone();
+        let (dialer, to) = (self.dialer.clone(), member.clone());
         let dial = async move {
-            let result = dialer.dial(&member, within).await;
-            (member, result)
+            let within = DIAL_WAIT + round_trip.unwrap_or_default() * PINGS_PER_DIAL;
+            let result = dialer.dial(&to, within).await;
+            (to, result)
         };
-        self.under_way.push(dial.boxed());
+        let (dial, abort) = abortable(dial.boxed());
+        let blind = round_trip.is_none().then_some(abort);
+        self.attempts.insert(key, Attempts { member, since, next_at: None, blind });
+        self.under_way.push(dial);
         debug_assert_eq!(
             self.attempts.values().filter(|it| it.next_at.is_none()).count(),
-            self.under_way.len(),
+            self.under_way.iter().filter(|it| !it.is_aborted()).count(),
             "an attempt without a dial would keep its member from being dialed again"
         );
     }
@@ -98,12 +118,13 @@ impl Dials {
     pub(super) async fn next_link(&mut self) -> Option<Arc<dyn Link>> {
         loop {
             match self.under_way.next().await? {
-                (member, Ok(link)) => {
+                Ok((member, Ok(link))) => {
                     self.count_dial("connected");
                     self.attempts.remove(&(member.id, member.peer));
                     return Some(link);
                 }
-                (member, Err(error)) => self.on_failure(&member, &error),
+                Ok((member, Err(error))) => self.on_failure(&member, &error),
+                Err(Aborted) => {}
             }
         }
     }

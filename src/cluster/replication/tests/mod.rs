@@ -163,6 +163,43 @@ impl Dialer for Hangs {
     }
 }
 
+/// Gets no answer, and reports each dial with a token that says when it has ended.
+struct Unanswered(mpsc::UnboundedSender<CancellationToken>);
+
+impl Dialer for Unanswered {
+    fn dial<'a>(&'a self, _: &'a Member, within: Duration) -> BoxFuture<'a, Dialed> {
+        let ended = CancellationToken::new();
+        self.0.send(ended.clone()).unwrap();
+        Box::pin(async move {
+            let _ends = ended.drop_guard();
+            tokio::time::sleep(within).await;
+            Err(PeerError::Unreachable("no answer".to_owned()))
+        })
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_first_answered_ping_waits_neither_for_a_blind_dial_nor_for_the_pause_after_it() {
+    // A dial takes five seconds, and the first pause half a second.
+    for answered_after in [3_000, 5_200].map(Duration::from_millis) {
+        let (dials, mut dialed) = mpsc::unbounded_channel();
+        let running = run(Arc::new(Unanswered(dials)), 2);
+        let mut find = async |round_trip| {
+            let found = Found { member: member(2), at: member(2).gossip, round_trip };
+            running.found.send(found).await.unwrap();
+            timeout(Duration::from_millis(10), dialed.recv()).await.ok().flatten()
+        };
+        let blind = find(None).await.expect("the peer was not dialed");
+        tokio::time::sleep(answered_after).await;
+        assert!(find(None).await.is_none(), "a second blind dial came too soon");
+        let second = find(Some(Duration::ZERO)).await.expect("the answer has started no dial");
+        assert!(blind.is_cancelled(), "two dials are under way");
+        assert!(find(Some(Duration::ZERO)).await.is_none(), "every answer starts a dial");
+        second.cancelled().await;
+        assert!(find(Some(Duration::ZERO)).await.is_none(), "a failed dial has no pause");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_sync_request_has_one_deadline_for_all_peers() {
     let running = run(Arc::new(Hangs), 4);
