@@ -336,7 +336,7 @@ impl Checker {
         let entry = self.entry(&delivery.id, delivery.hash)?;
         let log = self.log(&delivery.id);
         for gap in &delivery.missing {
-            self.note_gap(&delivery.id, &log, gap)?;
+            self.note_gap(entry, &log, gap)?;
         }
         self.check_order(delivery, entry, &log)?;
         self.check_gaps(delivery, entry, &log)?;
@@ -349,16 +349,23 @@ impl Checker {
         Ok(())
     }
 
-    fn note_gap(&mut self, id: &Key, log: &[usize], Gap { first, count }: &Gap) -> Verdict {
+    fn note_gap(&mut self, entry: usize, log: &[usize], Gap { first, count }: &Gap) -> Verdict {
+        let id = &self.writes[entry].key;
         let (_, run, number) = parse(first).expect("a gap begins like an id");
-        let is_within = |entry: &&usize| {
-            let (_, its_run, its_number) = parse(self.writes[**entry].key.as_str()).expect("an id");
-            let end = count.map(|count| (run, number + count));
-            (run, number) <= (its_run, its_number)
-                && end.is_none_or(|end| (its_run, its_number) < end)
+        let place = |it: usize| {
+            let (_, run, number) = parse(self.writes[it].key.as_str()).expect("an id");
+            (run, number)
         };
-        let within = log.iter().filter(is_within).copied();
-        let within: Vec<_> = within.filter(|it| self.writes[*it].key < *id).collect();
+        let previous = log.iter().find(|it| place(**it) == (run, number.wrapping_sub(1)));
+        let is_within = |it: &usize| {
+            let is_named = (run, number) <= place(*it) && self.writes[*it].key < *id;
+            match count {
+                Some(count) => is_named && place(*it) < (run, number + count),
+                // It also stands for runs that no member has heard of, whatever their clock said.
+                None => is_named || previous.is_some_and(|from| (from + 1..entry).contains(it)),
+            }
+        };
+        let within: Vec<_> = log.iter().copied().filter(is_within).collect();
         let is_real = count.is_none_or(|count| count == within.len() as u64);
         require(is_real, id, "a gap counts entries that were never made")?;
         within.into_iter().for_each(|entry| self.writes[entry].is_told_missing = true);
