@@ -37,7 +37,7 @@ pub fn judge(
         for (exemption, applies) in exemptions {
             let uses = check.uses.entry(exemption).or_default();
             if applies && verdict.is_err() {
-                *uses += 1;
+                uses.total += 1;
                 verdict = Ok(Some(exemption));
             }
         }
@@ -48,7 +48,14 @@ pub fn judge(
 #[derive(Default)]
 struct Check {
     cases: u64,
-    uses: BTreeMap<Exemption, u64>,
+    uses: BTreeMap<Exemption, Uses>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Uses {
+    total: u64,
+    /// One mishap can take many cases with it, so this seed's uses say little about the share.
+    in_worst_seed: u64,
 }
 
 /// How many cases each check has judged, and how many of them each exemption has excused.
@@ -61,18 +68,21 @@ impl Tally {
         TALLY.take()
     }
 
-    pub fn add(&mut self, other: Self) {
-        for (breach, Check { cases, uses }) in other.0 {
+    /// Adds what one seed has judged.
+    pub fn add(&mut self, seed: Self) {
+        for (breach, Check { cases, uses }) in seed.0 {
             let check = self.0.entry(breach).or_default();
             check.cases += cases;
-            for (exemption, count) in uses {
-                *check.uses.entry(exemption).or_default() += count;
+            for (exemption, Uses { total, .. }) in uses {
+                let sum = check.uses.entry(exemption).or_default();
+                sum.total += total;
+                sum.in_worst_seed = sum.in_worst_seed.max(total);
             }
         }
     }
 
     /// Lists the breach, the exemption, its uses and the check's cases.
-    fn rows(&self) -> impl Iterator<Item = (&'static str, Exemption, u64, u64)> {
+    fn rows(&self) -> impl Iterator<Item = (&'static str, Exemption, Uses, u64)> {
         self.0.iter().flat_map(|(breach, Check { cases, uses })| {
             uses.iter().map(|(exemption, uses)| (*breach, *exemption, *uses, *cases))
         })
@@ -81,11 +91,12 @@ impl Tally {
     /// Prints the counts.
     ///
     /// # Panics
-    /// If an exemption hides too many cases.
+    /// If an exemption hides too many cases, even without its worst seed.
     pub fn report(&self) {
         print!("{self}");
-        let is_wide = |(_, exemption, uses, cases): &(_, Exemption, u64, u64)| {
-            *uses > USES_BY_CHANCE && 100 * uses > exemption.percent_max() * cases
+        let is_wide = |(_, exemption, uses, cases): &(_, Exemption, Uses, u64)| {
+            let uses = uses.total - uses.in_worst_seed;
+            uses > USES_BY_CHANCE && 100 * uses > exemption.percent_max() * cases
         };
         let wide: Vec<_> = self.rows().filter(is_wide).collect();
         assert!(wide.is_empty(), "these exemptions hide too many cases: {wide:?}");
@@ -94,9 +105,13 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.rows().try_for_each(|(breach, exemption, uses, cases)| {
-            let percent = 100.0 * uses as f64 / cases as f64;
-            writeln!(f, "exempt: {uses} of {cases} ({percent:.2}%) as {exemption:?}: {breach}")
+        self.rows().try_for_each(|(breach, exemption, Uses { total, in_worst_seed }, cases)| {
+            let percent = 100.0 * total as f64 / cases as f64;
+            write!(f, "exempt: {total} of {cases} ({percent:.2}%")?;
+            if in_worst_seed > 1 {
+                write!(f, ", {in_worst_seed} in one seed")?;
+            }
+            writeln!(f, ") as {exemption:?}: {breach}")
         })
     }
 }
@@ -114,22 +129,31 @@ mod tests {
             judge("lost", false, [(LostCopy, true), (AcceptedLoss, true)]),
             Ok(Some(LostCopy))
         );
-        let rows: Vec<_> = Tally::take().rows().collect();
-        assert!(rows.contains(&("lost", LostCopy, 1, 3)), "{rows:?}");
-        assert!(rows.contains(&("lost", AcceptedLoss, 0, 3)), "{rows:?}");
+        let rows = Tally::take().to_string();
+        assert!(rows.contains("1 of 3 (33.33%) as LostCopy: lost"), "{rows}");
+        assert!(rows.contains("0 of 3 (0.00%) as AcceptedLoss: lost"), "{rows}");
+    }
+
+    /// Whether a run of 1,000 cases passes, whose first `excused` cases use an exemption.
+    fn passes(excused: u32, cases_per_seed: u32) -> bool {
+        let mut tally = Tally::default();
+        for case in 1..=1000 {
+            judge("lost", case > excused, [(LostCopy, true)]).unwrap();
+            judge("torn", true, [(LostCopy, true)]).unwrap();
+            if case % cases_per_seed == 0 {
+                tally.add(Tally::take());
+            }
+        }
+        std::panic::catch_unwind(|| tally.report()).is_ok()
     }
 
     #[test]
     fn another_check_does_not_dilute_an_exemption_that_hides_too_much() {
-        let passes = |excused| {
-            let mut tally = Tally::default();
-            for case in 0..1000 {
-                judge("lost", case >= excused, [(LostCopy, true)]).unwrap();
-                judge("torn", true, [(LostCopy, true)]).unwrap();
-                tally.add(Tally::take());
-            }
-            std::panic::catch_unwind(|| tally.report()).is_ok()
-        };
-        assert_eq!([20, 21].map(passes), [true, false]);
+        assert_eq!([21, 22].map(|excused| passes(excused, 1)), [true, false]);
+    }
+
+    #[test]
+    fn one_seed_cannot_fail_a_run_but_two_can() {
+        assert_eq!([25, 50].map(|excused| passes(excused, 25)), [true, false]);
     }
 }
