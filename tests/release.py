@@ -25,7 +25,7 @@ CANDIDATE = RESULTS / "kvs"
 PRODUCT = [".cargo", "Cargo.lock", "Cargo.toml", "deploy", "src"]
 NOT_PRODUCT = ["*.md", "deploy/docs", "src/*/tests/*", "src/*/tests.rs"]
 # How many checks of each lane run at once.
-LANES = {"computes": 2, "waits": 3, "alone": 1}
+LANES = {"computes": 2, "waits": 3, "quiet": 1, "alone": 1}
 CANNOT_RUN = "cannot run here"
 ROW = re.compile(
     r"^(?P<name>[a-z]+) +(?P<lane>\S+) +(?:weekly|by-hand) +(?P<minutes>\d+)"
@@ -100,7 +100,7 @@ class Suite:
         self.save(result | {"outcome": "unfinished"})
         skipped.write_text("")
         environment = os.environ | {"KVS_TEST_SKIPPED": str(skipped)}
-        if self.lane in ["waits", "alone"]:
+        if self.lane != "computes":
             environment["KVS_TEST_BIN"] = str(CANDIDATE)
         print(f"{self.name}: running; the log is {log}\n", end="", flush=True)
         began = time.monotonic()
@@ -176,8 +176,8 @@ def estimate_minutes(checks, candidate):
     for check in in_lane(checks, "waits"):
         places[places.index(min(places))] += check.minutes
     build = candidate.minutes if needs_candidate(checks, candidate) else 0
-    rest = (sum(it.minutes for it in in_lane(checks, lane)) for lane in ["computes", "alone"])
-    return build + max(places) + max(rest)
+    total = {lane: sum(it.minutes for it in in_lane(checks, lane)) for lane in LANES}
+    return build + max(places) + max(total["computes"], total["quiet"]) + total["alone"]
 
 
 def run_checks(checks, suites):
@@ -209,6 +209,8 @@ def run_checks(checks, suites):
     candidate = suites["candidate"]
     if not needs_candidate(checks, candidate) or candidate.run(lock):
         finish(start("waits"))
+        finish(start("quiet"))
+        finish(computing)
         finish(start("alone"))
     finish(computing)
     minutes = (time.monotonic() - began) / 60

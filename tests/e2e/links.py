@@ -139,7 +139,7 @@ def main():
     )
     add = parser.add_argument
     add("binary", metavar="BINARY", nargs="?", help="the kvs binary")
-    add("cases", metavar="CASE", nargs="*", help="a name, or its first words (all but ci-*, nats-*, old-*)")
+    add("cases", metavar="CASE", nargs="*", help="a name, or its first words (all but ci, fast, nats, old)")
     add("--jobs", metavar="N", type=int, default=JOBS, help=f"cases to run at once ({JOBS})")
     add("--keep", metavar="DIR", type=Path, help="copy the nodes' logs to DIR/CASE")
     add("--check", action="store_true", help="only check the prerequisites")
@@ -148,7 +148,7 @@ def main():
         parser.error("BINARY must be an executable file")
     if options.jobs < 1:
         parser.error("--jobs must be at least 1")
-    usual = [name for name in CASES if not name.startswith(("ci-", "nats-", "old-"))]
+    usual = [name for name in CASES if not name.startswith(("ci-", "fast-", "nats-", "old-"))]
     names = [] if options.cases else usual
     for word in options.cases:
         found = [word] if word in CASES else [n for n in CASES if n.startswith(f"{word}-")]

@@ -17,7 +17,8 @@ sim        computes  weekly   4  MINUTES=2 | play sim
 page       waits     weekly   5
     Paths: tests/page deploy/docs/PAGE.md
 hosts      waits     by-hand  3
-links      alone     weekly   7
+links      quiet     weekly   7
+fast       alone     weekly   1 | run_links fast
 candidate  -         by-hand  20
 tests      -         by-hand  1
 releases   -         by-hand  1
@@ -40,7 +41,7 @@ eval "${!also:-}"
 """
 FILES = ["src/ui/a.js", "src/a.rs", "src/a/tests/a.rs", "src/A.md", "deploy/docs/PAGE.md"]
 FILES += ["tests/sim/a.rs", "tests/page/a.py"]
-CHECKS = {"sim", "page", "hosts", "links"}
+CHECKS = {"sim", "page", "hosts", "links", "fast"}
 
 
 class Repository:
@@ -94,7 +95,7 @@ def clone(tmp_path):
     ("change", "voided"),
     [
         (["src/a.rs"], CHECKS | {"candidate"}),
-        (["src/ui/a.js"], {"candidate", "page", "hosts", "links"}),
+        (["src/ui/a.js"], CHECKS - {"sim"} | {"candidate"}),
         (["src/a/tests/a.rs"], set()),
         (["src/A.md"], set()),
         (["tests/sim/a.rs"], {"sim"}),
@@ -116,10 +117,11 @@ def test_a_change_voids_only_the_checks_that_it_can_affect(clone, change, voided
 def test_checks_that_wait_overlap_and_the_others_get_a_quiet_machine(clone):
     awaits = 'timeout 60 sh -c "until grep -q +{} $EVENTS; do sleep 0.1; done"'.format
     others = {"ALSO_page": awaits("hosts"), "ALSO_hosts": awaits("page")}
-    assert clone.release(ALSO_sim=awaits("links"), **others) == 0
+    assert clone.release(ALSO_sim=awaits("links") + "; sleep 1", **others) == 0
     at = clone.events.index
     assert at("+sim") < at("-page") and at("-candidate") < at("+page")
     assert max(at("-page"), at("-hosts")) < at("+links")
+    assert clone.events[-2:] == ["+fast", "-fast"]
 
 
 def test_only_a_whole_run_passes(clone):
@@ -134,7 +136,7 @@ def test_only_a_whole_run_passes(clone):
         "changed while it ran",
     ]
     assert "SKIPPED in sim: too few seeds" in clone.output
-    assert (clone.release(), clone.ran) == (0, {"sim", "page", "links"})
+    assert (clone.release(), clone.ran) == (0, {"sim", "page", "links", "fast"})
 
 
 def test_a_failed_build_passes_no_check_of_an_older_one(clone):
@@ -146,7 +148,7 @@ def test_a_failed_build_passes_no_check_of_an_older_one(clone):
 
 def test_a_check_that_cannot_run_says_so_and_takes_no_time(clone):
     assert clone.release("--status") == 1
-    assert "about 32 minutes" in clone.output
+    assert "about 33 minutes" in clone.output
     assert clone.release(ALSO_hosts='echo "no cgroups" >>$KVS_TEST_SKIPPED; exit 3') == 0
     assert clone.verdicts["hosts"] == "cannot run here"
     assert "no cgroups" in clone.output and "Missing" not in clone.output

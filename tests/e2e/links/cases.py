@@ -477,8 +477,8 @@ def site_with_full_lanes(cluster, upload):
     yield at_most(what, max(lags), behind_small_writes(small, 1000) if upload else 1, "s")
 
 
-@case("large-fast-down", 15, alone=True, upload=False)
-@case("large-fast-up", 15, alone=True, upload=True)
+@case("fast-down", 15, alone=True, upload=False)
+@case("fast-up", 15, alone=True, upload=True)
 def fast_site(cluster, upload, start=slow_site):
     hub, site = start(cluster, kbit=50_000, **WAN)
     seconds = lag(cluster, site if upload else hub, values("large", 40, 500_000))
