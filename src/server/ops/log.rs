@@ -176,7 +176,9 @@ impl Ops {
             let other = shown(other.as_str());
             return Err(Error::bad(format!("`{other}` is not the id of an entry")).at("keys"));
         }
-        let done = self.commit(caller, Acknowledge(keys), options).await??;
+        let mut members = self.node.hub.iter().flat_map(|hub| hub.synced_members().into_values());
+        let has_synced = members.all(|synced_at| synced_at.is_some());
+        let done = self.commit(caller, Acknowledge { keys, has_synced }, options).await??;
         if let Some((writer, gap)) = done.gaps.first() {
             let count = done.gaps.len() as u64;
             self.metrics().log_gaps.inc_by(count);

@@ -1,7 +1,7 @@
 //! Reads the entries of logs in order, and acknowledges them. See "The log" in `src/design/replication.md`.
 //!
-//! Each member stores its own cursor for a writer, under `.kvs/cursors/HASH.MEMBER`, and reads the
-//! merge of all. So a consumer that moves between members causes no conflict.
+//! Each process of a member stores its own cursor for a writer, under `.kvs/cursors/HASH.MEMBER/ACTOR`,
+//! and reads the merge of all. So neither a consumer that moves nor a rollback causes a conflict.
 
 use std::collections::btree_map::Entry::{Occupied, Vacant};
 use std::collections::{BTreeMap, BTreeSet};
@@ -89,7 +89,7 @@ impl Store {
                 let cursor = match cursors.entry(id.writer.to_owned()) {
                     Occupied(known) => known.into_mut(),
                     // The cursor is newer than the snapshot, so it explains every acknowledged entry.
-                    Vacant(place) => place.insert(read_cursor(shared, id.writer)?),
+                    Vacant(place) => place.insert(read_cursor(shared, id.writer)?.0),
                 };
                 let notice = cursor.advance(&id, now);
                 if !notice.gaps.is_empty() && !has_waited(&id)? {
@@ -136,30 +136,42 @@ impl Store {
     }
 
     /// Deletes those of the `keys` that are live entries, and moves their writers' cursors past them,
-    /// in one transaction.
+    /// in one transaction. `has_synced` says that this process has synced with every other member.
     ///
     /// # Errors
     /// Fails like [`Self::write`].
-    pub async fn acknowledge(&self, keys: BTreeSet<Key>) -> Result<Acknowledged, WriteError> {
-        self.run(Some("ack"), move |batch| acknowledge(batch, &keys)).await
+    pub async fn acknowledge(
+        &self,
+        keys: BTreeSet<Key>,
+        has_synced: bool,
+    ) -> Result<Acknowledged, WriteError> {
+        self.run(Some("ack"), move |batch| acknowledge(batch, &keys, has_synced)).await
     }
 }
 
 fn acknowledge(
     batch: &mut WriteBatch<'_>,
     keys: &BTreeSet<Key>,
+    has_synced: bool,
 ) -> Result<Acknowledged, WriteError> {
     batch.admit([&Change::Delete])?;
     let mut done = Acknowledged::default();
-    let mut writes = Vec::new();
+    let (mut writes, actor) = (Vec::new(), batch.next_dot().actor);
     let mut ids: Vec<_> = keys.iter().filter_map(|key| Some((key, EntryId::parse(key)?))).collect();
     // A folder can be named so that it sorts between the entries of another.
     ids.sort_by_key(|(_, id)| id.writer);
     for of_writer in ids.chunk_by(|(_, a), (_, b)| a.writer == b.writer) {
         let Some((_, EntryId { writer, .. })) = of_writer.first() else { continue };
-        let name = format!("{}{}", cursors_of(writer), batch.shared.settings.name);
-        let own = checked_key(name.as_bytes())?;
-        let mut cursor = read_cursor(batch.shared, writer)?;
+        let member = format!("{}{}", cursors_of(writer), batch.shared.settings.name);
+        let own = checked_key(format!("{member}/{actor:016x}").as_bytes())?;
+        let (mut cursor, mut earlier) = read_cursor(batch.shared, writer)?;
+        // After a rollback, another member may have a later version, which the delete would beat.
+        let is_of_member = |key: &Key| {
+            key.as_str()
+                .strip_prefix(&member)
+                .is_some_and(|it| it.is_empty() || it.starts_with('/'))
+        };
+        earlier.retain(|key| has_synced && *key != own && is_of_member(key));
         // An earlier job of this batch may have moved it.
         let old = batch.current(&own)?;
         if let Some(old) = old.as_ref().filter(|it| it.is_live(batch.now)) {
@@ -185,18 +197,22 @@ fn acknowledge(
         }
         if writes.len() > count {
             writes.push((own, old, Some(Bytes::from(wire::encode(&cursor)))));
+            for key in earlier {
+                writes.extend(batch.live(&key)?.map(|stored| (key, Some(stored), None)));
+            }
         }
     }
     let mut stamp = Stamp { has_siblings: true, ..batch.stamp(None, true) };
     let (start, first) = (batch.pending.feed.len(), stamp.dot);
     for (key, old, cursor) in writes {
-        let (content, expires_at, kind) = match &cursor {
+        let (content, expires_at) = match &cursor {
             Some(cursor) => {
                 let content = Content::value(ContentType::octet_stream(), cursor);
-                (content, Some(stamp.write_time.plus(2 * IDLE_MAX)), "cursor")
+                (content, Some(stamp.write_time.plus(2 * IDLE_MAX)))
             }
-            None => (Content::Tombstone, None, "ack"),
+            None => (Content::Tombstone, None),
         };
+        let kind = if key.is_internal() { "cursor" } else { "ack" };
         let header = stamp.header(old.as_deref(), content, expires_at);
         batch.put_local(
             &key,
@@ -235,17 +251,19 @@ fn has_entry(shared: &Shared, from: &[u8], before: &Key) -> Result<bool, Storage
     Ok(is_found)
 }
 
-/// Merges the committed cursors of all members.
-fn read_cursor(shared: &Shared, writer: &str) -> Result<Cursor, StorageError> {
+/// Merges a writer's committed cursors, and lists their keys.
+fn read_cursor(shared: &Shared, writer: &str) -> Result<(Cursor, Vec<Key>), StorageError> {
     let (start, now) = (cursors_of(writer), shared.now());
-    let mut cursor = Cursor::default();
+    let (mut cursor, mut keys) = (Cursor::default(), Vec::new());
     shared.scan_with_values(start.as_bytes(), Some(&end_of(&start)), |key, raw, values| {
         let stored = Stored::decode_scanned(key, raw)?;
         if stored.is_live(now) {
-            let value = shared.scanned_value(&checked_key(key)?, &stored, values)?;
+            let key = checked_key(key)?;
+            let value = shared.scanned_value(&key, &stored, values)?;
             cursor.merge(&wire::decode(&value).unwrap_or_default());
+            keys.push(key);
         }
         Ok(ScanStep::Next)
     })?;
-    Ok(cursor)
+    Ok((cursor, keys))
 }

@@ -5,6 +5,8 @@ use kvs_core::model::log::{EntryId, Place};
 
 use super::*;
 use crate::LogQuery;
+use crate::engine::ScanStep;
+use crate::format::Stored;
 
 fn id(run: u64, number: u64) -> Key {
     EntryId { writer: "sales/shop@", place: Place { run, number }, follows: None }.key(0).unwrap()
@@ -15,7 +17,7 @@ async fn arrive(store: &Store, run: u64, number: u64) {
 }
 
 async fn acknowledge(store: &Store, run: u64, number: u64) {
-    assert_eq!(store.acknowledge([id(run, number)].into()).await.unwrap().deleted, 1);
+    assert_eq!(store.acknowledge([id(run, number)].into(), true).await.unwrap().deleted, 1);
 }
 
 /// Reads a page, and returns the runs whose ends it calls unknown.
@@ -57,4 +59,27 @@ async fn a_member_that_only_takes_acknowledgements_closes_an_end_in_time() {
         assert_eq!(unknown_ends(store).await, [0_u64; 0]);
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cursors_of_earlier_processes_go_once_the_member_has_synced() {
+    let (engine, clock) = (Arc::new(Memory::default()), Fixed::new(START, 1));
+    for (number, has_synced, expected) in [(1, true, 1), (2, false, 2), (3, false, 3), (4, true, 1)]
+    {
+        clock.pass(Duration::from_secs(1));
+        let opened = Opened::new(engine.clone(), &clock);
+        arrive(&opened.store, 1, number).await;
+        let done = opened.store.acknowledge([id(1, number)].into(), has_synced).await.unwrap();
+        assert_eq!((done.deleted, done.gaps), (1, vec![]));
+        let shared = &opened.store.shared;
+        let mut cursors = 0;
+        let counted =
+            shared.scan_with_values(b".kvs/cursors/", Some(b".kvs/cursors0"), |key, raw, _| {
+                cursors += u32::from(Stored::decode_scanned(key, raw)?.is_live(shared.now()));
+                Ok(ScanStep::Next)
+            });
+        counted.unwrap();
+        assert_eq!(cursors, expected, "after entry {number}");
+        opened.close();
+    }
 }

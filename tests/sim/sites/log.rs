@@ -283,6 +283,11 @@ fn a_consumer_that_moves_between_separated_members_is_told_of_a_replaced_compute
 }
 
 #[test]
+fn a_rolled_back_member_does_not_set_the_cursor_back() {
+    play(77_100_000_351);
+}
+
+#[test]
 #[ignore = "slow"]
 fn fresh_seeds_keep_the_promises() {
     let wanted = [

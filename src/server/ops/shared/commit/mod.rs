@@ -248,12 +248,15 @@ impl Commit<Result<u64, WriteError>> for DeleteAtomically {
 }
 
 /// Deletes entries of logs, and moves their cursors.
-pub(in crate::ops) struct Acknowledge(pub(in crate::ops) BTreeSet<Key>);
+pub(in crate::ops) struct Acknowledge {
+    pub(in crate::ops) keys: BTreeSet<Key>,
+    pub(in crate::ops) has_synced: bool,
+}
 
 impl Commit<Result<Acknowledged, WriteError>> for Acknowledge {
     fn check(&self, caller: &Caller) -> Result<(), Error> {
         caller.check_could_write()?;
-        self.0.iter().try_for_each(|key| caller.check(key, Right::WRITE))
+        self.keys.iter().try_for_each(|key| caller.check(key, Right::WRITE))
     }
 
     fn apply(
@@ -261,7 +264,7 @@ impl Commit<Result<Acknowledged, WriteError>> for Acknowledge {
         on: Context<'_>,
     ) -> impl Future<Output = Result<Acknowledged, WriteError>> + use<> {
         let store = on.store;
-        async move { store.acknowledge(self.0).await }
+        async move { store.acknowledge(self.keys, self.has_synced).await }
     }
 }
 
