@@ -100,7 +100,7 @@ class Suite:
         self.save(result | {"outcome": "unfinished"})
         skipped.write_text("")
         environment = os.environ | {"KVS_TEST_SKIPPED": str(skipped)}
-        if self.lane != "computes":
+        if self.lane in ["waits", "quiet", "alone"]:
             environment["KVS_TEST_BIN"] = str(CANDIDATE)
         print(f"{self.name}: running; the log is {log}\n", end="", flush=True)
         began = time.monotonic()

@@ -124,6 +124,12 @@ def test_checks_that_wait_overlap_and_the_others_get_a_quiet_machine(clone):
     assert clone.events[-2:] == ["+fast", "-fast"]
 
 
+def test_the_checks_of_real_nodes_get_the_candidate_and_its_build_does_not(clone):
+    given = {f"ALSO_{name}": 'test -f "$KVS_TEST_BIN"' for name in CHECKS - {"sim"}}
+    lacking = {f"ALSO_{name}": 'test -z "$KVS_TEST_BIN"' for name in ["sim", "candidate"]}
+    assert clone.release(**given, **lacking) == 0
+
+
 def test_only_a_whole_run_passes(clone):
     skip = 'echo "too few seeds" >>$KVS_TEST_SKIPPED'
     assert clone.release(ALSO_sim=skip, ALSO_page="false", ALSO_links="echo x >src/a.rs") == 1
