@@ -62,11 +62,10 @@ impl Dials {
     /// A blind dial may have begun in a partition that has just ended. QUIC doubles the pause before
     /// each retransmission, so a new dial gets through sooner.
     fn give_up_blind_dials(&mut self, member: NodeId) {
-        let now = self.shared.clock.instant();
         for attempts in self.attempts.values_mut().filter(|it| it.member.id == member) {
             if let Some(dial) = attempts.blind.take() {
                 dial.abort();
-                attempts.next_at = Some(now);
+                attempts.next_at = Some(attempts.since);
             }
         }
     }
