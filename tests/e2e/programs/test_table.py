@@ -615,6 +615,18 @@ def a_slow_reader_gets_each_value_once_and_then_the_changes(scene, when):
     assert change()[:3] == ["put", scene.key, "later"]
 
 
+def a_watch_outlasts_a_proxys_error_page_in_the_middle_of_its_stream(scene):
+    [proxy] = scene.connect(scene.n1)
+    change = partial(scene.result, "watch", key=scene.name)
+    change()
+    assert change() == ["ready", ""]
+    [watch] = [it for it in proxy.requests if it.path.startswith("/watch/")]
+    watch.connection.sendall(b"HTTP/1.1 502 Bad Gateway\r\nContent-Length: 0\r\n\r\n")
+    proxy.hang_up()
+    scene.set("later", scene.n1)
+    assert change()[:3] == ["put", scene.key, "later"]
+
+
 def a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404(scene):
     refusing, dead, last = scene.connect(scene.n1, scene.n1, scene.n2)
     busy = Response(429, b"", {})
@@ -728,6 +740,7 @@ def table(language):
     yield (lists_versions_up_to_a_limit_and_from_the_quorum,)
     yield (a_watch_yields_the_values_and_then_the_changes_and_starts_again_after_a_reset,)
     yield (a_watch_of_changes_says_when_it_may_have_missed_some,)
+    yield (a_watch_outlasts_a_proxys_error_page_in_the_middle_of_its_stream,)
     yield (a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404,)
     yield (a_frozen_node_does_not_use_up_a_wait_for_a_lock,)
     yield a_caller_that_gives_up_leaves_no_lock, "wait"

@@ -209,12 +209,27 @@ class _Response:
     def __init__(self, response: aiohttp.ClientResponse) -> None:
         self._response, self.status = response, response.status
         self.headers: Mapping[str, str] = response.headers
+        self._next_check: asyncio.TimerHandle | None = None
 
     async def read_some(self) -> bytes:
+        self._check_connection()
         try:
             return await self._response.content.readany()
         except _ERRORS as cause:
             raise _as_failure(cause) from cause
+        finally:
+            if self._next_check:
+                self._next_check.cancel()
+
+    def _check_connection(self, is_waiting: bool = False) -> None:
+        """After a malformed chunk, aiohttp closes the connection and drops its timeout, but lets
+        the reader wait for ever."""
+        if not (connection := self._response.connection):  # all has arrived
+            return
+        if is_waiting and connection.closed:
+            self.close()
+        else:
+            self._next_check = asyncio.get_running_loop().call_later(1, self._check_connection, True)
 
     def close(self) -> None:
         # Closing TLS in good order would wait for a node that may never answer.
