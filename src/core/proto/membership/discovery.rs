@@ -24,7 +24,7 @@ const EAGER_PINGS: u8 = 2;
 /// The limit on prompt pings per probe period.
 const EAGER_MAX: usize = 16;
 /// The pause between pings to a missing member is its absence divided by this, up to
-/// [`MISSING_PAUSE_MAX`]. So an outage of a few minutes ends within two probe periods.
+/// [`MISSING_PAUSE_MAX`]. So it stays under a second for the first two minutes.
 const ABSENCE_PER_PAUSE: u32 = 120;
 const MISSING_PAUSE_MAX: Duration = Duration::from_secs(20);
 

@@ -40,9 +40,8 @@ pub const MEMBERS_MAX: usize = 1024;
 /// How long foca remembers a down identity. This must outlast any stale gossip that could revive
 /// it.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// The number of probe periods between routine discovery pings to members. A node that is alone and
-/// has seeds mostly pings those.
-const DISCOVER_EVERY: u64 = 2;
+/// A node that is alone and has seeds mostly pings those, and a member only once in this many probe
+/// periods. Any other node sends a routine discovery ping in every period.
 const DISCOVER_ALONE_EVERY: u64 = 10;
 /// A member that others vouch for is dialed anyway after this many unanswered discovery pings.
 const UNANSWERED_MAX: u32 = 2;
@@ -648,8 +647,7 @@ impl Membership {
         }
         let has_seeds =
             self.seed_pinged.is_some_and(|at| self.periods - at <= DISCOVER_ALONE_EVERY);
-        let every =
-            if has_seeds && self.is_alone() { DISCOVER_ALONE_EVERY } else { DISCOVER_EVERY };
+        let every = if has_seeds && self.is_alone() { DISCOVER_ALONE_EVERY } else { 1 };
         self.send_discovery_pings(usize::from(self.periods.is_multiple_of(every)));
     }
 

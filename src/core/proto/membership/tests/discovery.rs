@@ -92,6 +92,17 @@ fn a_member_is_dialed_at_the_ip_address_where_it_answered() {
     }
 }
 
+#[test]
+fn a_member_is_pinged_in_every_period_of_a_short_absence() {
+    let (known, rng) = ([member(2, 2)], StdRng::seed_from_u64(2));
+    let mut machine = Membership::new(member(1, 1), 1, PERIOD, &known, rng).unwrap();
+    for period in 0..100 {
+        machine.handle_timeout(PERIOD * period).unwrap();
+        let pinged: Vec<_> = std::iter::from_fn(|| machine.poll_output()).map(|it| it.0).collect();
+        assert_eq!(pinged, [address(2)], "in period {period}");
+    }
+}
+
 impl Net {
     /// Sets whom the node at `port` is connected to.
     fn set_connected(&mut self, port: u16, to: &[u16]) {
