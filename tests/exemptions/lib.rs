@@ -54,8 +54,9 @@ struct Check {
 #[derive(Clone, Copy, Debug, Default)]
 struct Uses {
     total: u64,
-    /// One mishap can take many cases with it, so this seed's uses say little about the share.
+    /// One mishap can take many cases with it, so this seed says little about the share.
     in_worst_seed: u64,
+    cases_of_worst_seed: u64,
 }
 
 /// How many cases each check has judged, and how many of them each exemption has excused.
@@ -76,7 +77,9 @@ impl Tally {
             for (exemption, Uses { total, .. }) in uses {
                 let sum = check.uses.entry(exemption).or_default();
                 sum.total += total;
-                sum.in_worst_seed = sum.in_worst_seed.max(total);
+                if total > sum.in_worst_seed {
+                    (sum.in_worst_seed, sum.cases_of_worst_seed) = (total, cases);
+                }
             }
         }
     }
@@ -95,7 +98,7 @@ impl Tally {
     pub fn report(&self) {
         print!("{self}");
         let is_wide = |(_, exemption, uses, cases): &(_, Exemption, Uses, u64)| {
-            let uses = uses.total - uses.in_worst_seed;
+            let (uses, cases) = (uses.total - uses.in_worst_seed, cases - uses.cases_of_worst_seed);
             uses > USES_BY_CHANCE && 100 * uses > exemption.percent_max() * cases
         };
         let wide: Vec<_> = self.rows().filter(is_wide).collect();
@@ -105,7 +108,7 @@ impl Tally {
 
 impl fmt::Display for Tally {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.rows().try_for_each(|(breach, exemption, Uses { total, in_worst_seed }, cases)| {
+        self.rows().try_for_each(|(breach, exemption, Uses { total, in_worst_seed, .. }, cases)| {
             let percent = 100.0 * total as f64 / cases as f64;
             write!(f, "exempt: {total} of {cases} ({percent:.2}%")?;
             if in_worst_seed > 1 {
@@ -149,7 +152,7 @@ mod tests {
 
     #[test]
     fn another_check_does_not_dilute_an_exemption_that_hides_too_much() {
-        assert_eq!([21, 22].map(|excused| passes(excused, 1)), [true, false]);
+        assert_eq!([20, 21].map(|excused| passes(excused, 1)), [true, false]);
     }
 
     #[test]
