@@ -318,6 +318,11 @@ impl Checker {
         (0..self.members).any(|member| self.has(member, write))
     }
 
+    /// Whether the member had a record of this entry when it was asked for the delivery.
+    fn was_known(&self, delivery: &Delivery, entry: usize) -> bool {
+        self.held(delivery.member, entry).is_some_and(|it| it.since < delivery.asked)
+    }
+
     /// Whether the writer's disk still knew of the `earlier` entry when it made the `later` one.
     fn descends(&self, later: usize, earlier: usize) -> bool {
         let Write { directory, undone, .. } = self.writes[earlier];
@@ -336,7 +341,7 @@ impl Checker {
         let entry = self.entry(&delivery.id, delivery.hash)?;
         let log = self.log(&delivery.id);
         for gap in &delivery.missing {
-            self.note_gap(entry, &log, gap)?;
+            self.note_gap(delivery, entry, &log, gap)?;
         }
         self.check_order(delivery, entry, &log)?;
         self.check_gaps(delivery, entry, &log)?;
@@ -349,7 +354,8 @@ impl Checker {
         Ok(())
     }
 
-    fn note_gap(&mut self, entry: usize, log: &[usize], Gap { first, count }: &Gap) -> Verdict {
+    fn note_gap(&mut self, delivery: &Delivery, entry: usize, log: &[usize], gap: &Gap) -> Verdict {
+        let Gap { first, count } = gap;
         let id = &self.writes[entry].key;
         let (_, run, number) = parse(first).expect("a gap begins like an id");
         let place = |it: usize| {
@@ -359,10 +365,11 @@ impl Checker {
         let previous = log.iter().find(|it| place(**it) == (run, number.wrapping_sub(1)));
         let is_within = |it: &usize| {
             let is_named = (run, number) <= place(*it) && self.writes[*it].key < *id;
+            let is_between = previous.is_some_and(|from| (from + 1..entry).contains(it));
             match count {
                 Some(count) => is_named && place(*it) < (run, number + count),
-                // It also stands for runs that no member has heard of, whatever their clock said.
-                None => is_named || previous.is_some_and(|from| (from + 1..entry).contains(it)),
+                // It also stands for runs that the member has not heard of, whatever their clock said.
+                None => is_named || (is_between && !self.was_known(delivery, *it)),
             }
         };
         let within: Vec<_> = log.iter().copied().filter(is_within).collect();
@@ -402,8 +409,7 @@ impl Checker {
 
     /// Checks that the consumer has had each earlier entry, or has been told that it is missing.
     fn check_gaps(&self, delivery: &Delivery, entry: usize, log: &[usize]) -> Verdict {
-        let is_known =
-            |it: usize| self.held(delivery.member, it).is_some_and(|it| it.since < delivery.asked);
+        let is_known = |it: usize| self.was_known(delivery, it);
         let directory = self.writes[entry].directory;
         let first_known =
             log.iter().filter(|it| is_known(**it)).map(|it| self.writes[*it].directory).min();
