@@ -164,6 +164,11 @@ impl Discovery {
         Some(ping)
     }
 
+    /// Returns whether an unconnected member has not answered its latest ping.
+    pub(super) fn is_any_member_silent(&self) -> bool {
+        self.searches.values().any(|it| !it.is_connected && it.unanswered > 0)
+    }
+
     /// Returns whether a ping to `address` is still unanswered.
     pub(super) fn is_ping_pending(&self, address: SocketAddr) -> bool {
         self.open.values().any(|(at, _)| *at == address)

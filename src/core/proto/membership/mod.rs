@@ -40,8 +40,10 @@ pub const MEMBERS_MAX: usize = 1024;
 /// How long foca remembers a down identity. This must outlast any stale gossip that could revive
 /// it.
 const REMOVE_DOWN_AFTER: Duration = Duration::from_secs(24 * 3600);
-/// A node that is alone and has seeds mostly pings those, and a member only once in this many probe
-/// periods. Any other node sends a routine discovery ping in every period.
+/// The number of probe periods between routine discovery pings while all members answer them. Each
+/// answer costs a list of members, and then only the dials fail.
+const DISCOVER_ANSWERED_EVERY: u64 = 2;
+/// The same for a node that is alone and has seeds, since it mostly pings those.
 const DISCOVER_ALONE_EVERY: u64 = 10;
 /// A member that others vouch for is dialed anyway after this many unanswered discovery pings.
 const UNANSWERED_MAX: u32 = 2;
@@ -647,7 +649,13 @@ impl Membership {
         }
         let has_seeds =
             self.seed_pinged.is_some_and(|at| self.periods - at <= DISCOVER_ALONE_EVERY);
-        let every = if has_seeds && self.is_alone() { DISCOVER_ALONE_EVERY } else { 1 };
+        let every = if has_seeds && self.is_alone() {
+            DISCOVER_ALONE_EVERY
+        } else if self.discovery.is_any_member_silent() {
+            1
+        } else {
+            DISCOVER_ANSWERED_EVERY
+        };
         self.send_discovery_pings(usize::from(self.periods.is_multiple_of(every)));
     }
 
