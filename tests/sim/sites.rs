@@ -111,13 +111,6 @@ fn a_few_fresh_seeds_keep_the_promises() {
 
 #[test]
 #[ignore = "slow"]
-fn a_prefix_from_a_hub_that_is_behind_tears_no_transaction() {
-    play(7_089_005_300_954);
-    play(7_089_005_301_252);
-}
-
-#[test]
-#[ignore = "slow"]
 fn a_tombstone_that_goes_during_a_download_tears_no_transaction() {
     play(7_089_005_301_138);
 }

@@ -8,6 +8,7 @@ use rand::RngExt;
 
 use super::fleet::{Fleet, scope};
 use super::{SECOND, faults, thief};
+use crate::client::transact;
 use crate::plan::{Plan, YEAR_US};
 use crate::regressions;
 use crate::topology::{Location, Rate};
@@ -150,6 +151,26 @@ fn a_stale_hub_takes_nothing_away() {
         script.fleet.network().uncut(stale);
         script.fleet.pass(60 * SECOND).await;
         script.end_with(Some("second")).await;
+    });
+}
+
+#[test]
+fn a_prefix_from_a_hub_that_is_behind_tears_no_transaction() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.fleet.cut(&[2], &MEMBERS);
+        let store = script.fleet.store(0).expect("it is up").clone();
+        let writes = [("config/host", Some(8)), ("extra/port", Some(8))];
+        transact(&store, &mut script.fleet.rng, &writes).await;
+        script.visit(0).await;
+        let site = script.fleet.store(SITE).expect("it is up").clone();
+        let port = Key::parse("extra/port").expect("a key");
+        script.fleet.change_site(2, SITE, scope(&["config", "extra"], &["shared", "shop"]));
+        script.visit(2).await;
+        assert!(site.site().scope().expect("it is a site").reads(&port));
+        assert!(!site.site().served_scope().reads(&port));
+        script.end_with(None).await;
+        assert!(site.site().served_scope().reads(&port));
     });
 }
 
