@@ -95,6 +95,8 @@ async fn strike(fleet: &mut Fleet, slot: usize, fault: Fault) {
                 slot,
                 SiteChange { quota_bytes: Some(1), ..SiteChange::default() },
             );
+            // The member must not be killed before it has stored the change.
+            fleet.pass(SECOND).await;
         }
         Fault::Scope => {
             let cut = fleet.cut(&[slot], &Vec::from_iter(0..fleet.plan.founders));
