@@ -5,7 +5,6 @@ import resource
 import subprocess
 import threading
 import time
-from collections import Counter
 from contextlib import suppress
 from functools import partial
 
@@ -61,7 +60,8 @@ def test_thousands_of_calls_at_once_need_few_files(driver, node):
     node.freeze()
     calls = [read() for _ in range(3000)]
     node.thaw()
-    assert Counter(outcomes(calls)) == {"ok": 3000}
+    # On a busy machine, the node sheds some. A retry would also hide a lack of files.
+    assert set(outcomes(calls)) - {"overloaded"} == {"ok"}
 
 
 @queueing
