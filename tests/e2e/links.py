@@ -28,6 +28,7 @@ from links.nodes import Cluster, Failure
 JOBS = 14  # most cases only wait
 STAGGER = 1.5  # seconds between starts, so that booting nodes do not distort other cases' times
 TAIL = 12  # lines of each log
+MISSED = ("SHORT", "FAILED")
 
 
 def unshared(*arguments):
@@ -93,7 +94,7 @@ def run_case(name, binary, keep):
             rows.append(Row(last_line(errors)[:90], "", "", "FAILED"))
         verdicts = ", ".join(f"{row.measured} {row.verdict}".strip() for row in rows)
         report = [f"links: {name} took {time.monotonic() - began:.0f} s: {verdicts}"]
-        if status:
+        if any(row.verdict in MISSED for row in rows):
             report.append(errors)
             for log in logs:
                 report += [f"--- {name}/{log.name}", *log.read_text().splitlines()[-TAIL:]]
@@ -165,7 +166,7 @@ def main():
         return 0
     results = run_cases(names, os.path.abspath(options.binary), options.jobs, options.keep)
     print_table(results)
-    return int(any(row.verdict in ("SHORT", "FAILED") for rows in results.values() for row in rows))
+    return int(any(row.verdict in MISSED for rows in results.values() for row in rows))
 
 
 if __name__ == "__main__":
