@@ -27,8 +27,9 @@ use kvs_core::proto::wire::{self, WireError};
 use kvs_store::{StorageError, WriteError};
 pub use uplink::{HubStream, Site, SiteParts, SiteRunner, Uplink};
 
-/// How long a hub that is about to stop waits for its sites to leave.
-const HANDOVER_WAIT: Duration = Duration::from_secs(1);
+/// How long a hub that is about to stop waits for its sites to leave. A site only reads the notice
+/// once it has received and stored the pushes before it.
+const HANDOVER_WAIT: Duration = Duration::from_secs(5);
 const HANDOVER_POLL: Duration = Duration::from_millis(10);
 
 const AT_CAP: &str = "writes are waiting until the members can compact their record of this site's \

@@ -350,3 +350,23 @@ fn a_hub_that_leaves_at_once_still_tells_its_sites_of_its_successor() {
         fleet.until("the site has moved", |it| is_at(it, "n1")).await;
     });
 }
+
+#[test]
+fn a_site_that_stalls_while_its_hub_stops_turns_no_request_away() {
+    in_virtual_time(1, async {
+        let mut script = Script::begin().await;
+        script.cut_site_from(&[]);
+        let fleet = &mut script.fleet;
+        fleet.network().set_paused(SITE, true);
+        let stopping = tokio::spawn(fleet.nodes[0].up.take().expect("it is up").stop());
+        fleet.pass(3 * SECOND).await;
+        fleet.network().set_paused(SITE, false);
+        let site = fleet.sites[&SITE].site.clone();
+        for _ in 0..1000 {
+            assert_eq!(site.open_forward_stream().await.err(), None);
+            tokio::time::sleep(SECOND / 1000).await;
+        }
+        assert_ne!(site.status().hub.as_deref(), Some("n0"));
+        assert!(stopping.is_finished(), "the hub waits only until its sites have left");
+    });
+}

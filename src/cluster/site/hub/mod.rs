@@ -209,7 +209,7 @@ impl Hub {
         (self.directory().records().count(), self.site_table().connections().count())
     }
 
-    /// Asks the sites to move to other hubs, and gives them up to a second. Call this while the node
+    /// Asks the sites to move to other hubs, and waits for them to leave. Call this while the node
     /// still serves: a site cannot know what became of a write that raced with the shutdown.
     pub async fn drain_sites(self) {
         self.site_table().is_closed = true;

@@ -18,7 +18,7 @@ use super::searches::Order;
 use crate::lanes::{Lane, PerLane};
 use crate::peer::{Closed, HubPeer, Link, Stream, StreamKind, printable};
 use crate::site::queue::KeyQueue;
-use crate::site::{HANDOVER_WAIT, LinkError, clock_skew_reason, receive, send, shutdown_reason};
+use crate::site::{LinkError, clock_skew_reason, receive, send, shutdown_reason};
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Dot, Key, Share, Timestamp};
 use kvs_core::proto::context::CausalContext;
@@ -31,6 +31,8 @@ use kvs_store::{ClockReading, HubMergeResult, Txns};
 
 /// How long after a hub has announced its stop a request may wait for the next hub.
 const MOVE_WAIT: Duration = Duration::from_secs(4);
+/// How much of that may go to the requests that the old hub still has.
+const DRAIN_WAIT: Duration = Duration::from_secs(2);
 
 pub(super) type HubLink = Arc<dyn Link<HubPeer>>;
 
@@ -168,8 +170,7 @@ impl Connection {
             state.moves_until = Some(self.site.clock().instant() + MOVE_WAIT);
         }
         self.forwards.close();
-        // The hub still finishes them after it has stopped waiting for its sites.
-        let _ = timeout(2 * HANDOVER_WAIT + self.link.round_trip(), self.forwards.wait()).await;
+        let _ = timeout(DRAIN_WAIT + self.link.round_trip(), self.forwards.wait()).await;
         shutdown_reason().into()
     }
 
