@@ -73,11 +73,14 @@ class Scene:
             # Its probe of a node gives up after two seconds.
             self.use_slow_clock()
 
-    def use_slow_clock(self):
-        """Moves the client to a process of its own, so that no other case shares its clock."""
-        self.clock = SlowClock(self.n1.cluster, self.name)
-        self.caller = self.start(**self.clock.variables(self.language))
+    def use_variables(self, **variables):
+        """Moves the client to a process of its own, so that no other case shares its environment."""
+        self.caller = self.start(**variables)
         self.stack.callback(self.caller.stop)
+
+    def use_slow_clock(self):
+        self.clock = SlowClock(self.n1.cluster, self.name)
+        self.use_variables(**self.clock.variables(self.language))
 
     def connect(self, *nodes, **options):
         """Gives the client a proxy for each node, and returns them."""
@@ -615,7 +618,9 @@ def a_slow_reader_gets_each_value_once_and_then_the_changes(scene, when):
     assert change()[:3] == ["put", scene.key, "later"]
 
 
-def a_watch_outlasts_a_proxys_error_page_in_the_middle_of_its_stream(scene):
+def a_watch_outlasts_a_proxys_error_page_in_the_middle_of_its_stream(scene, variable=None):
+    if variable:
+        scene.use_variables(**{variable: "1"})
     [proxy] = scene.connect(scene.n1)
     change = partial(scene.result, "watch", key=scene.name)
     change()
@@ -741,6 +746,12 @@ def table(language):
     yield (a_watch_yields_the_values_and_then_the_changes_and_starts_again_after_a_reset,)
     yield (a_watch_of_changes_says_when_it_may_have_missed_some,)
     yield (a_watch_outlasts_a_proxys_error_page_in_the_middle_of_its_stream,)
+    if language == "asyncio":
+        # Its parser in pure Python raises other errors.
+        yield (
+            a_watch_outlasts_a_proxys_error_page_in_the_middle_of_its_stream,
+            "AIOHTTP_NO_EXTENSIONS",
+        )
     yield (a_mirror_passes_nodes_that_refuse_it_and_outlasts_a_proxys_404,)
     yield (a_frozen_node_does_not_use_up_a_wait_for_a_lock,)
     yield a_caller_that_gives_up_leaves_no_lock, "wait"

@@ -22,6 +22,7 @@ from urllib.parse import SplitResult
 from weakref import WeakKeyDictionary, WeakSet
 
 import aiohttp
+import aiohttp.http
 from urllib3.util import wait_for_read
 from yarl import URL
 
@@ -34,7 +35,7 @@ _T = TypeVar("_T")
 # A larger body may not fit into the socket's buffer, and aiohttp has no timeout for sending.
 SMALL_BODY_MAX = 8192
 
-_ERRORS = aiohttp.ClientError, asyncio.TimeoutError, OSError
+_ERRORS = aiohttp.ClientError, aiohttp.http.HttpProcessingError, asyncio.TimeoutError, OSError
 _BACKGROUND: dict[int, asyncio.AbstractEventLoop] = {}  # by process
 # The garbage collector must not end these: it would drop a task, and complain about a session.
 _IN_USE: set[Future[None] | aiohttp.ClientSession] = set()
