@@ -64,7 +64,7 @@ trap 'rm -rf "$work"' EXIT
 previous_release=694afc22
 oldest_release=1f5a30a6
 # The last commit on which the tests have caught all mutants.
-mutants_caught=1d806708
+mutants_caught=a50259a3
 releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
 
 debug=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/debug/kvs}
