@@ -9,6 +9,9 @@ use crate::world::World;
 
 /// The clients stop using a key after this many tries, which keeps the judge's search short.
 const TRIES_MAX: usize = 60;
+/// How often a healthy voter works off its rounds before it must have answered. Even in peace, one
+/// ballot in four fails if a peer's "behind" can overtake the proposer's own vote.
+const PATIENCE: usize = 8;
 
 #[derive(Clone, Copy)]
 enum Event {
@@ -350,8 +353,11 @@ impl World {
         for (key, copy) in copies.into_iter().enumerate() {
             let (node, _) = self.pick(&voters);
             let at = self.submit(node, self.request(key, Operation::Get));
-            self.work_off(node);
-            let Some(read) = self.response(at) else {
+            let read = (0..PATIENCE).find_map(|_| {
+                self.work_off(node);
+                self.response(at)
+            });
+            let Some(read) = read else {
                 return self.check(false, "a healthy quorum does not answer");
             };
             // A replica may drop a value that has a lifetime before the register does.
