@@ -419,9 +419,11 @@ def heal(cluster):
     data = {**left.write(values("left", 50, 4000)), **right.write(values("right", 50, 4000))}
     time.sleep(3)
     expect(not any(node.has(bulk) for node in pair), "the slow transfer ended too early")
+    expect(not any(node.has_keys(data) for node in pair), "the writes have made the detour")
     for node in pair:
         node.host.reconnect()
-    seconds = cluster.spread(data, pair)
+    seconds = cluster.wait_each("the writes arrive", pair, lambda node: node.has_keys(data))
+    expect(all(node.has(data) for node in pair), "a value has arrived changed")
     yield at_most("two members heal a cut while they fetch from a slow third", seconds, 3, "s")
 
 

@@ -1,5 +1,6 @@
 """Real kvs processes on the hosts of network.py, and ways to wait for them."""
 
+import json
 import os
 import re
 import shutil
@@ -52,6 +53,12 @@ class Node(BaseNode):
         # Later keys tend to arrive last, so most polls end after one request.
         keys = reversed(list(data))
         return all(self.request("GET", f"/kv/{key}")[:2] == (200, data[key]) for key in keys)
+
+    def has_keys(self, keys):
+        """Takes one request. On a busy machine, `has` can take longer than what it is to time."""
+        batch = json.dumps({"operations": [{"get": {"key": key}} for key in keys]})
+        response = self.request("POST", "/batch", batch, {"Content-Type": "application/json"})
+        return not any("error" in result for result in response.json()["results"])
 
     def get(self, path):
         response = self.request("GET", path)
