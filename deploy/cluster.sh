@@ -252,8 +252,8 @@ add_program() {
         file=$work/$architecture/usr/bin/kvs
     fi
     [[ -x $file ]] || usage "$inventory: $file is not executable; build it first"
-    [[ $("$file" --version 2>/dev/null) != 'kvs 0.'[1-4].* ]] ||
-        usage "$inventory: $file is older than 0.5.0; use the script and the kvs of 0.5.0 to install it"
+    [[ $("$file" --version 2>/dev/null) != 'kvs 0.'[1-5].* ]] ||
+        usage "$inventory: $file is older than 0.6.0; use the script and the kvs of 0.6.0 to install it"
     programs[$architecture]=$file
 }
 

@@ -60,9 +60,9 @@ unit_tests() {
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Version 0.5.0, and one that is so old that it is refused.
-previous_release=694afc22
-oldest_release=1f5a30a6
+# Version 0.6.0, and 0.5.0, which is refused.
+previous_release=244fcbdb
+oldest_release=694afc22
 # The last commit on which the tests have caught all mutants.
 mutants_caught=a50259a3
 releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
@@ -270,17 +270,13 @@ run_releases() { prepare_packages && build_previous && build_oldest; }
 run_upgrade() {
     build_previous && build_oldest || return 1
     local -x KVS_TEST_OLDEST_BIN=${KVS_TEST_OLDEST_BIN:-$releases/$oldest_release/kvs}
-    slow_tests cluster::upgrade:: cluster::wait_for_copies::nodes_of \
-        cluster::site_changes::the_previous fleet::overlay::works_beside fleet::statuses::a_status_moves \
-        hostile::wiped::a_prefix_that_leaves_a_site_during || return 1
+    slow_tests cluster::upgrade:: cluster::wait_for_copies::nodes_of fleet::overlay::works_beside || return 1
 
     prepare_pytest
     prepare_clients
     # The old tests look for the Rust client's programs in examples/ next to the server.
     extract_source "$previous_release" && cp "$debug" "$work/source/kvs" &&
         ln -s "$releases/$previous_release" "$work/source/examples" || return 1
-    # This takes the upgrade step that opens the port of a node without token keys.
-    cp tests/e2e/rig/nodes.py "$work/source/tests/e2e/rig/" || return 1
     # The command line would be this build's, and the type checks use no server. Of the table's faults,
     # lost answers depend most on the server.
     "$work/source/tests/e2e/pytest.sh" "$work/source/kvs" programs -ra --basetemp "$work/pytest" \

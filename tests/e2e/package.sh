@@ -182,11 +182,9 @@ if [[ -z $old ]]; then
     printf 'SKIPPED: package.sh: the upgrade from the previous release needs --old\n'
     exit
 fi
-[[ $("$old" --version) == 'kvs 0.5.0'* ]] || fail "--old must be the binary of the previous release"
-version=0.5.0 commit=694afc22
+[[ $("$old" --version) == 'kvs 0.6.0'* ]] || fail "--old must be the binary of the previous release"
+version=0.6.0 commit=244fcbdb
 git clone --quiet . "$work/source" && git -C "$work/source" checkout --quiet "$commit"
-# The old binary has this tree's patch of RocksDB, which that release takes for none.
-sed -i '/unpatched/d' "$work/source/deploy/release/package.sh"
 "$work/source/deploy/release/package.sh" --out "$work/old" --bin "$old" >/dev/null
 $docker cp "$(echo "$work"/old/*.deb)" "$machine:/srv/old.deb"
 # The office keeps the new release.

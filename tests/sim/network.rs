@@ -86,7 +86,6 @@ struct Host {
     is_paused: bool,
     /// Whether only its gossip gets through.
     is_blocked: bool,
-    is_older: bool,
     /// How often its router has changed its address.
     lease: u8,
     /// When its router last saw a packet of each flow.
@@ -237,11 +236,6 @@ impl Network {
     /// Drops the packets of a node's connections, but not its gossip.
     pub fn set_blocked(&self, slot: usize, is_blocked: bool) {
         self.state().hosts[slot].is_blocked = is_blocked;
-    }
-
-    /// Has a node's connections use the oldest protocol. Call this before it starts.
-    pub fn set_older(&self, slot: usize) {
-        self.state().hosts[slot].is_older = true;
     }
 
     /// A paused node sends nothing, and its packets wait for it.

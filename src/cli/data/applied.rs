@@ -10,7 +10,7 @@ pub(crate) fn prefix_of_head(key: &Key) -> Option<Prefix> {
     Prefix::parse(key.as_str().strip_suffix(MANIFEST_HEAD).filter(|_| is_head(key))?).ok()
 }
 
-/// Whether a follower keeps its status under this key.
+/// Whether this key has a status, as followers before 0.7.0 stored them inside the site scope.
 pub(crate) fn is_status(key: &Key) -> bool {
     key.as_str().split('/').any(|part| part == REPORT_FOLDER)
 }

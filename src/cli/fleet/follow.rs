@@ -131,8 +131,9 @@ impl Follow {
 
     fn layers(&self) -> Vec<Layer<'_>> {
         let layer = |prefix| {
-            let copy = self.report.as_ref().filter(|_| prefix == &self.prefix);
-            Layer::new(prefix, Reporter::new(prefix, self.prefixes(), copy))
+            let is_overlay = prefix != &self.prefix;
+            let copy = self.report.as_ref().filter(|_| !is_overlay);
+            Layer::new(prefix, Reporter::new(prefix, is_overlay, copy))
         };
         self.prefixes().into_iter().map(layer).collect()
     }

@@ -10,8 +10,6 @@ use super::messages::RpcMessage;
 use super::{Peer, Quorum, QuorumShared};
 use kvs_core::model::Member;
 
-/// The first protocol that has [`RpcMessage::CopiedVoter`].
-pub(super) const COPIED_VOTER_PROTOCOL: u32 = 14;
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// The report is repeated, because a message is lost if its stream fails.
 const REPEAT_EVERY: Duration = Duration::from_secs(30);

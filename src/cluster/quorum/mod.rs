@@ -43,7 +43,6 @@ use crate::peer::Link;
 use catch_up::{SENDING_BYTES_MAX, Staging, WantedRegisters};
 use channel::Channel;
 pub use channel::ChannelError;
-use divergence::COPIED_VOTER_PROTOCOL;
 use forward::PendingRpcs;
 use kvs_core::model::{Key, Member, NodeId, Receipt, Record, Timestamp};
 use kvs_core::proto::quorum::{
@@ -264,13 +263,12 @@ impl Quorum {
         let run = async move {
             let guard = guard;
             let QuorumLink { shared, peer } = &guard.0;
-            let takes_reports = link.protocol() >= COPIED_VOTER_PROTOCOL;
             tokio::select! {
                 biased;
                 never = shared.run_request_sender(&*link, peer, backlog) => never,
                 never = shared.run_rpc_sender(&*link, peer, outbox) => never,
                 never = shared.run_health_sender(peer) => never,
-                never = shared.run_divergence_sender(peer), if takes_reports => never,
+                never = shared.run_divergence_sender(peer) => never,
                 never = shared.run_catch_ups(&*link, peer) => never,
             }
         };

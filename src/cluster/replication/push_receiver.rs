@@ -28,8 +28,6 @@ pub(super) async fn merge_pushes(
                 shared.statuses.on_summary(from.id, summary);
                 if !has_summary {
                     has_summary = true;
-                    // The peer may have been upgraded, and then shares its reports instead.
-                    shared.statuses.set_lost_writes(from.id, None);
                     connection.pacer().first_summary_arrived();
                     shared.connections_changed.notify_one();
                     connection.schedule_changed.notify_one();
@@ -39,8 +37,7 @@ pub(super) async fn merge_pushes(
                     shared.request_session(from.id);
                 }
             }
-            Push::Heartbeat => {}
-            Push::LostWrites(count) => shared.statuses.set_lost_writes(from.id, Some(count)),
+            Push::Heartbeat | Push::Reserved3 => {}
         }
     }
     Ok(())

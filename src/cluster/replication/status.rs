@@ -106,10 +106,6 @@ impl Statuses {
         self.change(id, |status| status.error = Some(error.to_owned()));
     }
 
-    pub(super) fn set_lost_writes(&self, id: NodeId, count: Option<u32>) {
-        self.change(id, |status| status.lost_writes = count);
-    }
-
     /// Records that a peer was heard, so that its latest summary is still current.
     pub(super) fn on_heard(&self, id: NodeId) {
         self.peers.send_if_modified(|peers| {

@@ -272,8 +272,6 @@ pub struct PeerStatus {
     pub clock_skew_ms: Option<i64>,
     /// When the oldest unacknowledged write was pushed to the peer.
     pub unconfirmed_since: Option<Instant>,
-    /// How many reports of lost writes the peer has last said that it has.
-    pub lost_writes: Option<u32>,
 }
 
 /// The status of a seed.

@@ -4,12 +4,12 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// The protocols that this release speaks, with members and with sites. The oldest is that of 0.5.0.
-pub const PROTOCOLS: Protocols = Protocols { oldest: 13, newest: 14 };
+/// The protocols that this release speaks, with members and with sites. The oldest is that of 0.6.0.
+pub const PROTOCOLS: Protocols = Protocols { oldest: 14, newest: 14 };
 
 /// What to do about two nodes that share no protocol.
 pub const UPGRADE_ADVICE: &str =
-    "upgrade the one that runs the older release, through 0.5.0 if it is older than that";
+    "upgrade the one that runs the older release, through 0.6.0 if it is older than that";
 
 /// A range of protocol numbers.
 ///

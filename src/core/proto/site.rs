@@ -32,13 +32,6 @@ pub const FRAME_BYTES_MAX: usize = 64 << 10;
 /// loses at most one frame of each stream.
 pub const PART_BYTES: usize = 16 << 10;
 
-/// The first protocol that has [`HubMessage::Identify`].
-pub const IDENTIFY_PROTOCOL: u32 = 14;
-/// The first protocol that has [`SiteRequest::Outbox`], and in which members ask each other for
-/// [`Delivery`].
-pub const DELIVERIES_PROTOCOL: u32 = 14;
-/// The first protocol that has [`SiteRequest::Subjects`].
-pub const SUBJECTS_PROTOCOL: u32 = 14;
 /// The most faults that a hub keeps for one site.
 pub const FAULTS_MAX: usize = 8;
 
@@ -299,8 +292,7 @@ pub enum HubMessage {
     /// Precedes the welcome if the hub has a part of a value of up to 64 KiB.
     /// [`Welcome::progress`] is only for larger values.
     MediumProgress(Progress),
-    /// Asks a site that has no terms yet for its [`DataDirectory`], before any other message. Needs
-    /// [`IDENTIFY_PROTOCOL`].
+    /// Asks a site that has no terms yet for its [`DataDirectory`], before any other message.
     Identify,
     /// Follows the answer to [`Self::Identify`] if the directory replaces one that may have had unsent
     /// writes.
@@ -530,8 +522,7 @@ pub enum SiteRequest {
     High,
     /// Says all that is wrong with the site, and gets no response.
     Health(#[serde(deserialize_with = "list")] Vec<SiteFault>),
-    /// Sends a unit that fits in a frame. This and the later variants need
-    /// [`UNITS_PROTOCOL`](super::unit::UNITS_PROTOCOL).
+    /// Sends a unit that fits in a frame.
     Unit {
         /// The site's own records, in the order of their dots, and [`Offer::without_hash`].
         #[serde(deserialize_with = "list")]
@@ -574,10 +565,10 @@ pub enum SiteRequest {
         /// Whether to send larger values too, because fetching them has brought newer ones.
         with_values: bool,
     },
-    /// Gets no response. Needs [`DELIVERIES_PROTOCOL`].
+    /// Gets no response.
     Outbox(OutboxState),
     /// Says who has written the records of the next [`Self::Push`], [`Self::Unit`] or [`Self::Stage`],
-    /// and gets no response. Needs [`SUBJECTS_PROTOCOL`].
+    /// and gets no response.
     Subjects(#[serde(deserialize_with = "map")] Subjects),
 }
 

@@ -4,8 +4,6 @@
 use super::wire;
 use crate::model::Key;
 
-/// The first protocol in which sync sessions and a site's writes travel in units.
-pub const UNITS_PROTOCOL: u32 = 14;
 /// A unit with more bytes of keys and values, or with more keys, is stored in pieces.
 const BYTES_MAX: u64 = 16 << 20;
 const KEYS_MAX: u64 = 100_000;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::rollout::{report_folders, reports_in};
+use super::rollout::reports_of;
 use super::{Caller, Error, Ops, Right};
 use kvs_client::api::manifest::{FollowerReport, HEARTBEAT};
 use kvs_cluster::site::Site;
@@ -138,14 +138,9 @@ impl Ops {
 
     /// Finds the faults that only the store can tell.
     async fn stored_faults(&self, site: &Site) -> Result<Vec<SiteFault>, StorageError> {
-        let (name, id) = (self.node.me.name.clone(), self.node.me.id);
+        let id = self.node.me.id;
         let read = self.store().blocking(move |store| {
-            let scope = store.site().served_scope();
-            let folders = report_folders(&name, id, &scope);
-            let (private, public) = folders.split_at(1);
-            // Any client that may write a public folder could hide a failure with a later status.
-            let mut latest = reports_in(store, public, id, &scope)?;
-            latest.extend(reports_in(store, private, id, &scope)?);
+            let latest = reports_of(store, id, &store.site().served_scope())?;
             Ok::<_, StorageError>((latest, store.site().has_lost_data()?))
         });
         let (latest, has_lost_data) = read.await?;

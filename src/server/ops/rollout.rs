@@ -14,8 +14,7 @@ use super::{Caller, Error, Ops, Reserved};
 use kvs_client::api::code::Code;
 use kvs_client::api::manifest::{
     FILES_MAX, FileList, FollowerReport, MANIFEST_BYTES_MAX, MANIFEST_FOLDER, MANIFEST_HEAD,
-    ManifestHead, NOTE_BYTES_MAX, PARTS_MAX, is_manifest, list_hash, public_report_folders,
-    report_key, short_hash,
+    ManifestHead, NOTE_BYTES_MAX, PARTS_MAX, is_manifest, list_hash, report_key, short_hash,
 };
 use kvs_client::api::rollout::{AppliedKey, AppliedManifest, Drift, Rollout, SiteProgress};
 use kvs_cluster::site::{Hub, SiteState, SiteView, describe_fault};
@@ -33,7 +32,7 @@ const KEYS_MAX: usize = 2 * FILES_MAX;
 /// Roughly the memory for one key or site, and the size of its text.
 const ITEM_BYTES: usize = 2 << 10;
 const ITEM_TEXT_BYTES: usize = 160;
-/// The most prefixes that are listed, and that are looked for in one folder of reports.
+/// The most prefixes that are listed, and that are looked for in a site's folder of reports.
 const FOLLOWED_MAX: usize = 16;
 /// Leaves room for reports that have been deleted.
 const REPORT_KEYS_MAX: usize = 8 * FOLLOWED_MAX;
@@ -108,7 +107,7 @@ impl RolloutReader<'_> {
         let followers = self.ops.store().blocking(move |store| {
             let mut followers = BTreeMap::<String, usize>::new();
             for site in records {
-                for (prefix, (_, report)) in latest_reports(store, &site)? {
+                for (prefix, (_, report)) in reports_of(store, site.id, &site.scope)? {
                     if !report.is_overlay
                         && caller.check_read_prefix(&prefix).is_ok()
                         && let Ok(head) = Key::parse(&format!("{prefix}/{MANIFEST_HEAD}"))
@@ -130,53 +129,41 @@ fn sites_of(hub: Option<&Hub>) -> Result<Vec<Arc<SiteRecord>>, Error> {
     hub.map_or(Ok(Vec::new()), Hub::records).map_err(|error| explain(error, ""))
 }
 
-/// The site's private folder, and those that its followers use if they or their hub run 0.5.0.
-pub(super) fn report_folders(name: &str, id: NodeId, scope: &SiteScope) -> Vec<Prefix> {
-    let mut folders = vec![SiteNumber::within(id).status_folder()];
-    folders.extend(public_report_folders(name, scope.write().iter().map(Prefix::as_str)));
-    folders
-}
-
-/// Finds a site's latest report on each prefix that it follows.
-fn latest_reports(
+/// Finds the report on each prefix that the site `id` follows.
+pub(super) fn reports_of(
     store: &Store,
-    site: &SiteRecord,
-) -> Result<BTreeMap<Prefix, (Key, FollowerReport)>, StorageError> {
-    reports_in(store, &report_folders(&site.name, site.id, &site.scope), site.id, &site.scope)
-}
-
-/// Finds the latest report on each prefix that the site `id` has written in these folders.
-pub(super) fn reports_in(
-    store: &Store,
-    folders: &[Prefix],
     id: NodeId,
     scope: &SiteScope,
 ) -> Result<BTreeMap<Prefix, (Key, FollowerReport)>, StorageError> {
-    let mut found = Vec::new();
-    for folder in folders {
-        let most = found.len() + FOLLOWED_MAX;
-        for key in
-            store
-                .shared_ranges()
-                .find(&below(folder.as_str()), REPORT_KEYS_MAX, |key, _| Some(key))?
+    let folder = SiteNumber::within(id).status_folder();
+    let mut found = BTreeMap::new();
+    for key in
+        store.shared_ranges().find(&below(folder.as_str()), REPORT_KEYS_MAX, |key, _| Some(key))?
+    {
+        if found.len() < FOLLOWED_MAX
+            && let Ok(prefix) = Prefix::parse(relative(&folder, &key))
+            && let Some(report) = report_at(store, &key, id)?
+            // The scope may be the very reason why a follower gets no files.
+            && (report.manifest.is_nil() || scope.prefixes().any(|own| covers(own, prefix.as_str())))
         {
-            if found.len() < most && let Ok(prefix) = Prefix::parse(relative(folder, &key))
-                && let Some(header) = store.head_now(&key)?.filter(|it| it.origin == id)
-                && let Some(report) = parse::<FollowerReport>(store, &key, &header, NOTE_BYTES_MAX)?
-                // The scope may be the very reason why a follower gets no files.
-                && (report.manifest.is_nil() || scope.prefixes().any(|own| covers(own, prefix.as_str())))
-            {
-                found.push((header.version, prefix, (key, report)));
-            }
+            found.insert(prefix, (key, report));
         }
     }
-    found.sort_by_key(|(version, ..)| *version);
-    Ok(found.into_iter().map(|(_, prefix, report)| (prefix, report)).collect())
+    Ok(found)
+}
+
+/// Reads a report, if the site `id` has written it.
+fn report_at(store: &Store, key: &Key, id: NodeId) -> Result<Option<FollowerReport>, StorageError> {
+    // A hub takes only a site's own records, so nobody else can write with this origin.
+    match store.head_now(key)? {
+        Some(header) if header.origin == id => parse(store, key, &header, NOTE_BYTES_MAX),
+        _ => Ok(None),
+    }
 }
 
 /// Adds the edits and warnings that a site's followers have reported.
 pub(super) fn with_warnings(store: &Store, site: SiteView) -> Result<SiteView, StorageError> {
-    let reports = latest_reports(store, &site.record)?;
+    let reports = reports_of(store, site.record.id, &site.record.scope)?;
     let keys = |has: fn(&FollowerReport) -> bool| {
         reports.values().filter(|(_, report)| has(report)).map(|(key, _)| key.clone()).collect()
     };
@@ -278,22 +265,14 @@ fn site_progress(
     site: &SiteView,
 ) -> Result<SiteProgress, StorageError> {
     let record = &site.record;
-    let folders = report_folders(&record.name, record.id, &record.scope);
-    let keys: Vec<_> = folders.iter().filter_map(|folder| report_key(folder, prefix)).collect();
-    let mut reports = BTreeMap::new();
-    for key in &keys {
-        // A hub takes only a site's own records, so nobody else can write with this origin.
-        if let Some(header) = store.head_now(key)?
-            && header.origin == record.id
-            && let Some(report) = parse::<FollowerReport>(store, key, &header, NOTE_BYTES_MAX)?
-        {
-            reports.insert(header.version.timestamp, (key, report));
-        }
-    }
+    let key = report_key(&SiteNumber::within(record.id).status_folder(), prefix);
+    let latest = match &key {
+        Some(key) => report_at(store, key, record.id)?.map(|report| (key, report)),
+        None => None,
+    };
     let waiting = if site.state == SiteState::Connected { "pending" } else { "away" };
     let mut faults = site.faults.iter().flatten();
     let stopped = faults.find(|it| matches!(it, SiteFault::FollowerStopped(of, _) if of == prefix));
-    let latest = reports.into_values().next_back();
     let has_reported = latest.as_ref().is_some_and(|(_, report)| report.manifest == manifest);
     let (state, reason) = match latest {
         _ if stopped.is_some() && (has_reported || site.state == SiteState::Connected) => {
@@ -317,9 +296,10 @@ fn site_progress(
                 ("failed", Some(format!("{runs}the site reports:\n{error}")))
             }
             Some(_) => {
-                let scope = if key.is_internal() { " without `read:.kvs-rollout`" } else { "" };
                 let key = quoted(key.as_str());
-                let why = format!("the reason is in {key}, which this token may not read{scope}");
+                let why = format!(
+                    "the reason is in {key}, which this token may not read without `read:.kvs-rollout`"
+                );
                 ("failed", Some(why))
             }
         },

@@ -56,11 +56,9 @@ impl<'a> NodeStatus<'a> {
         if caller.may_read_metrics() {
             cluster.node.tokens = self.ops.access.tokens();
             let counts = LostWrites::count_by_member(self.ops).await.ok();
-            let peers = self.ops.node.peers.borrow();
             for member in cluster.members.iter_mut().chain([&mut cluster.node.member]) {
                 let id = NodeId::from_u128(member.id.as_u128());
-                let shared = counts.as_ref().map(|counts| counts.get(&id).copied().unwrap_or(0));
-                member.lost_writes = peers.get(&id).and_then(|peer| peer.lost_writes).or(shared);
+                member.lost_writes = counts.as_ref().map(|it| it.get(&id).copied().unwrap_or(0));
             }
         } else {
             // The growth of the disk would tell a write-only token about values.
@@ -291,9 +289,6 @@ async fn status(node: &Handles) -> Cluster {
 }
 
 fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster {
-    /// The first protocol whose members read followers' statuses from a site's private folder.
-    const PRIVATE_STATUSES_PROTOCOL: u32 = 14;
-
     for member in cluster.members.iter_mut().chain([&mut cluster.node.member]) {
         // A site listens on neither.
         member.gossip.clear();
@@ -309,7 +304,7 @@ fn site_status(node: &Handles, uplink: Uplink, mut cluster: Cluster) -> Cluster 
             name: node.me.name.clone(),
             read: texts(scope.read()),
             write: texts(scope.write()),
-            private_statuses: uplink.protocol.is_none_or(|it| it >= PRIVATE_STATUSES_PROTOCOL),
+            private_statuses: true,
             connected: uplink.is_connected,
             hub: uplink.hub,
             address: uplink.address.map(|address| address.to_string()),

@@ -311,7 +311,6 @@ fn pushes() -> [Push; 4] {
         Push::Records { now: NOW, records: vec![pushed(record::sample(b"{}")), without_values] },
         Push::Summary(super::session::summary(2)),
         Push::Heartbeat,
-        Push::LostWrites(2),
     ]
 }
 

@@ -12,7 +12,7 @@ fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("cluster.conf");
     symlink(binary(), dir.path().join("kvs")).unwrap();
-    fs::write(dir.path().join("old"), "#!/bin/sh\necho kvs 0.4.0").unwrap();
+    fs::write(dir.path().join("old"), "#!/bin/sh\necho kvs 0.5.0").unwrap();
     fs::set_permissions(dir.path().join("old"), Permissions::from_mode(0o755)).unwrap();
     for (last_line, words) in [
         ("set sync.interval 10x", "`10x` is not a duration"),
@@ -30,7 +30,7 @@ fn the_script_refuses_a_bad_inventory_before_it_contacts_a_host() {
         ("nat b 10.0.0.2", "list the node b before"),
         ("balancer a", "could pose as a"),
         ("site b 127.0.0.2", "kvs site add b"),
-        ("program old riscv64", "is older than 0.5.0"),
+        ("program old riscv64", "is older than 0.6.0"),
     ] {
         fs::write(&file, format!("program kvs\r\nnode a ::1\n{last_line}")).unwrap();
         let mut script = clean("deploy/cluster.sh");

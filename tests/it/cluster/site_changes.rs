@@ -1,17 +1,15 @@
 //! Two members change one site while they are apart.
 
-use std::ffi::OsString;
-
 use serde_json::{Value, json};
 
-use crate::support::command::{binary, old_binary, on};
-use crate::support::{Node, SOON, Testbed, ensure, eventually, site, skip};
+use crate::support::command::on;
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
 const SCOPE: [&str; 4] = ["--read", "app", "--read", "secret"];
 
 /// Starts two members that know the site `van`, and returns its join string too.
-async fn members(build: OsString) -> ([Node; 2], String) {
-    let testbed = Testbed::clustered().running(build);
+async fn members() -> ([Node; 2], String) {
+    let testbed = Testbed::clustered();
     let first = testbed.node("n1", &[]).await;
     let second = testbed.node("n2", &[&first]).await;
     second.serves().await;
@@ -57,7 +55,7 @@ async fn start_van(hub: &Node, join: &str) -> Node {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_change_touches_only_what_it_names() {
-    let (members, _) = members(binary()).await;
+    let (members, _) = members().await;
     let earlier = ["set van --read app", "rekey van"];
     let later = ["set van --quota 1GiB", "set van --read app --read secret --read prices"];
     let (members, [join, _]) = apart(members, [&earlier, &later]).await;
@@ -75,7 +73,7 @@ async fn a_change_touches_only_what_it_names() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn of_two_changes_to_one_setting_the_earlier_is_reported() {
-    let (members, _) = members(binary()).await;
+    let (members, _) = members().await;
     let (members, _) = apart(members, [&["set van --quota 1000"], &["set van --quota 2000"]]).await;
     let error = "two members changed this site while they were apart, and these settings were \
                  undone: a quota of 1000 bytes; repeat them or confirm the current ones, with `kvs \
@@ -91,7 +89,7 @@ async fn of_two_changes_to_one_setting_the_earlier_is_reported() {
 #[ignore = "slow"]
 async fn a_site_that_is_added_again_outlasts_any_change_to_the_former_one() {
     for later in ["set van --quota 1GiB", "remove van"] {
-        let (members, _) = members(binary()).await;
+        let (members, _) = members().await;
         let earlier = ["remove van", "add van --read app"];
         let (members, [join, _]) = apart(members, [&earlier, &[later]]).await;
         for member in members.iter().rev() {
@@ -104,31 +102,10 @@ async fn a_site_that_is_added_again_outlasts_any_change_to_the_former_one() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_removal_covers_both_sites_that_were_added_under_one_name() {
-    let (members, _) = members(binary()).await;
+    let (members, _) = members().await;
     let add = |it| ["remove van", it];
     let (members, _) = apart(members, [&add("add van --read a"), &add("add van --read b")]).await;
     shows(&members[0], &json!({ "read": ["b"], "health": "failing" })).await;
     on(&members[0], &["site", "remove", "van"]).expect(0);
     members[0].client.get("/sites/van").await.expect(404);
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn the_previous_release_gives_a_prefix_back_only_on_purpose() {
-    let Some(old) = old_binary() else {
-        return skip("this needs the previous release; run: tests/long.sh upgrade");
-    };
-    let ([mut first, second], _) = members(old).await;
-    first.stop().await;
-    first.place.binary = binary();
-    let members = [first.restart().await, second];
-    let (members, _) = apart(members, [&["set van --read app"], &["set van --quota 1GiB"]]).await;
-    let all_show = async |read: Value| {
-        for member in &members {
-            shows(member, &json!({ "read": read, "quota_bytes": 1 << 30 })).await;
-        }
-    };
-    all_show(json!(["app"])).await;
-    on(&members[1], &["site", "set", "van", "--read", "secret"]).expect(0);
-    all_show(json!(["secret"])).await;
 }

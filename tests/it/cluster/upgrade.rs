@@ -172,9 +172,6 @@ fn command(build: &OsString, node: &Node, arguments: &[&str]) -> Ended {
 /// Uses each member with the command line of each build.
 async fn operate(nodes: &[Node], builds: &[OsString], source: &Source, follower: &Follower) {
     let members = &nodes[..SHOP];
-    let is_new = |node: &Node| node.place.binary == binary();
-    // A member of 0.5.0 does not find the statuses that an upgraded site sends to an upgraded hub.
-    let may_be_private = is_new(&nodes[SHOP]) && members.iter().any(is_new);
     for (member, build) in members.iter().flat_map(|it| builds.iter().map(move |build| (it, build)))
     {
         let label = uuid::Uuid::now_v7().to_string();
@@ -192,8 +189,7 @@ async fn operate(nodes: &[Node], builds: &[OsString], source: &Source, follower:
         follower.has(&source.files()).await;
         eventually(SOON, "the office sees the rollout", async || {
             let shown = run(&["rollout", "app"]).text();
-            let is_excused = may_be_private && !is_new(member);
-            ensure(is_excused || shown.contains(&format!("1 runs {label}")), || shown)
+            ensure(shown.contains(&format!("1 runs {label}")), || shown)
         })
         .await;
         let van = &label[label.len() - 12..];
@@ -323,7 +319,7 @@ async fn nodes_that_are_too_old_are_refused_and_deliver_their_writes_after_an_up
     let second = testbed.running(too_old.clone()).node("n2", &[&first]).await;
     second.serves().await;
     let first = replace_binary(first, &binary()).await;
-    first.logs(&["different protocols", "through 0.5.0"]).await;
+    first.logs(&["different protocols", "through 0.6.0"]).await;
     delivers(second, &first).await;
 
     // The site needs a cluster of its own, since it could use the old member as its hub.
@@ -335,7 +331,7 @@ async fn nodes_that_are_too_old_are_refused_and_deliver_their_writes_after_an_up
     let hub = replace_binary(hub, &binary()).await;
     eventually(SOON, "the office and the site say what to do", async || {
         let said = [hub.client.get("/sites/shop").await.json(), shop.client.cluster().await];
-        let advises = said.iter().all(|it| it.to_string().contains("through 0.5.0"));
+        let advises = said.iter().all(|it| it.to_string().contains("through 0.6.0"));
         ensure(advises, || format!("{said:?}"))
     })
     .await;

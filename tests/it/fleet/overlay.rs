@@ -144,9 +144,7 @@ async fn a_hidden_change_reloads_nothing_until_the_overlay_is_emptied() {
     assert_eq!(loaded(), "vat 7\nvat 20\n\n");
 }
 
-async fn statuses_are_true_for_either_prefix(testbed: Testbed, has_old_hub: bool) {
-    // An older hub only gets the outcome.
-    let reason = |words| if has_old_hub { "see the follower's log" } else { words };
+async fn statuses_are_true_for_either_prefix(testbed: Testbed) {
     let hub = testbed.node("n1", &[]).await;
     let mut place = site::place("shop", &site::add(&hub, "shop", &SCOPE));
     let key = testbed.file("keys/shop");
@@ -154,8 +152,7 @@ async fn statuses_are_true_for_either_prefix(testbed: Testbed, has_old_hub: bool
     place.set("auth.keys_dir", testbed.file("keys"));
     let shop = place.start().await;
     shop.serves().await;
-    let report = if has_old_hub { "write:shops/1/.kvs-rollout" } else { "write:.kvs-rollout" };
-    let scopes = ["read:app", "read:own", report].map(|it| ["--scope", it]);
+    let scopes = ["read:app", "read:own", "write:.kvs-rollout"].map(|it| ["--scope", it]);
     let new = ["token", "new", "--key", &key, "--expires", "1h"];
     let token = kvs(new.iter().chain(scopes.as_flattened())).expect(0).text();
     let options = ["--overlay", "own", "--check", "cmp wants has", "--token", token.trim()];
@@ -166,7 +163,7 @@ async fn statuses_are_true_for_either_prefix(testbed: Testbed, has_old_hub: bool
     follower.logs("app/ has no valid manifest").await;
     common.apply(&hub, &[]).expect(0);
     follower.logs("own/ has no valid manifest").await;
-    shows(&hub, "app", reason("waiting for own/: own/ has no valid manifest")).await;
+    shows(&hub, "app", "waiting for own/: own/ has no valid manifest").await;
     own.apply_to(&hub, "own", &WAIT).expect(0);
     succeeds(&hub, "app").await;
     let good = merged(&common, &own);
@@ -175,15 +172,11 @@ async fn statuses_are_true_for_either_prefix(testbed: Testbed, has_old_hub: bool
     own.write("has", "2");
     let failed = own.apply_to(&hub, "own", &["--label", "v2", "--wait", "2m"]).expect(1);
     assert!(failed.err.contains("v2 failed"), "{}", failed.err);
-    shows(&hub, "app", reason("the new apply v2 of own/ has failed: the check failed")).await;
+    shows(&hub, "app", "the new apply v2 of own/ has failed: the check failed").await;
     assert_eq!(read_files(&dir.join("current")), Some(good));
     // A pipeline that applies the same common files again also learns whose fault it is.
     let failed = common.apply(&hub, &WAIT).expect(1);
-    assert!(
-        failed.text().contains(reason("the new apply v2 of own/ has failed")),
-        "{}",
-        failed.text()
-    );
+    assert!(failed.text().contains("the new apply v2 of own/ has failed"), "{}", failed.text());
     common.write("wants", "2");
     common.apply(&hub, &WAIT).expect(0);
     succeeds(&hub, "own").await;
@@ -194,7 +187,7 @@ async fn statuses_are_true_for_either_prefix(testbed: Testbed, has_old_hub: bool
     on(&hub, &["rollout", "app"]).expect(0);
     common.write("new", "");
     common.apply(&hub, &[]).expect(0);
-    shows(&hub, "app", reason("waiting for own/: its keys do not match")).await;
+    shows(&hub, "app", "waiting for own/: its keys do not match").await;
     on(&hub, &["rollout", "app"]).expect(1);
     assert_eq!(read_files(&dir.join("current")), Some(good));
     own.apply_to(&hub, "own", &WAIT).expect(0);
@@ -204,13 +197,13 @@ async fn statuses_are_true_for_either_prefix(testbed: Testbed, has_old_hub: bool
     follower.logs("out_of_scope").await;
     common.write("newer", "");
     common.apply(&hub, &[]).expect(0);
-    shows(&hub, "app", reason("waiting for own/: out_of_scope")).await;
+    shows(&hub, "app", "waiting for own/: out_of_scope").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow"]
 async fn the_status_under_each_prefix_says_what_holds_it_up() {
-    statuses_are_true_for_either_prefix(Testbed::clustered(), false).await;
+    statuses_are_true_for_either_prefix(Testbed::clustered()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -219,7 +212,7 @@ async fn works_beside_the_previous_release() {
     let Some(old) = old_binary() else {
         return skip("this needs the previous release; run: tests/long.sh upgrade");
     };
-    statuses_are_true_for_either_prefix(Testbed::clustered().running(old), true).await;
+    statuses_are_true_for_either_prefix(Testbed::clustered().running(old)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

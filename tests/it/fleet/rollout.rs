@@ -35,7 +35,9 @@ async fn only_a_sites_own_report_on_this_very_apply_counts() {
     follow(&one, "true").await;
     let report =
         one.client.get(&format!("/kv/{}", status_key(&one, "app"))).await.expect(200).text();
-    one.client.put_json("/kv/shared/.kvs-rollout/two/app", report).await.expect(201);
+    let forged = format!("/kv/{}", status_key(&two, "app"));
+    one.client.put_json(&forged, report.clone()).await.expect(403);
+    hub.client.put_json(&forged, report).await.expect(201);
     one.client.sync().await;
     let text = rollout(&["--wait", "300ms"]).expect(1).text();
     assert!(text.ends_with("1 runs A, 1 is pending, 1 is away\n"), "{text}");

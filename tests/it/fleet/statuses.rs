@@ -1,13 +1,11 @@
 //! Who can read and write the statuses of a site's followers.
 
-use std::ffi::OsString;
-
 use serde_json::json;
 
 use super::health::shows;
-use crate::support::command::{binary, kvs, old_binary, on};
+use crate::support::command::{kvs, on};
 use crate::support::fleet::{Follower, Source, status_key};
-use crate::support::{Node, SOON, Testbed, ensure, eventually, site, skip};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
 const SECRET: &str = "hunter2";
 const QUOTING: [&str; 2] = ["--check", "cat conf; false"];
@@ -16,14 +14,6 @@ async fn rollout_shows(member: &Node, words: &str) {
     eventually(SOON, words, async || {
         let shown = on(member, &["rollout", "app", "--site", "one"]).text();
         ensure(shown.contains(words), || shown)
-    })
-    .await;
-}
-
-async fn has_status(node: &Node, key: &str, status: u16) {
-    eventually(SOON, &format!("{key} gives {status}"), async || {
-        let answer = node.client.get(&format!("/kv/{key}")).await;
-        ensure(answer.status == status, || answer.text())
     })
     .await;
 }
@@ -47,12 +37,6 @@ async fn no_other_site_reads_or_hides_a_status() {
     two.client.get(&path).await.refused(403, "out_of_scope");
     two.client.put(&path, "{}").await.refused(403, "out_of_scope");
 
-    for number in 0..128 {
-        let path = format!("/kv/orders/north/.kvs-rollout/one/a{number}");
-        two.client.put(&path, "x").await.expect(201);
-    }
-    two.client.sync().await;
-    one.client.sync().await;
     let site = shows(&hub, "one", "failing", &format!("`kvs get {key}` says why")).await;
     assert_eq!((&site["lost_writes"], &site["failed_statuses"]), (&json!(0), &json!([key])));
     assert!(on(&hub, &["get", &key]).expect(0).text().contains(SECRET));
@@ -91,52 +75,4 @@ async fn a_site_reports_without_a_prefix_and_only_with_the_right_to() {
     assert!(run("read:.kvs-rollout", &["del", &key]).err.contains("`write:.kvs-rollout/app`"));
     let beside = key.replace(".followers/app", "1");
     assert!(run("admin", &["put", &beside, ""]).err.contains("their own records"));
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_status_moves_once_the_site_and_its_hub_are_upgraded() {
-    const PUBLIC: &str = "shops/one/.kvs-rollout/one/app";
-    let Some(old) = old_binary() else {
-        return skip("this needs the previous release; run: tests/long.sh upgrade");
-    };
-    let switch = async |mut node: Node, build: &OsString| {
-        node.stop().await;
-        node.place.binary.clone_from(build);
-        let node = node.restart().await;
-        node.serves().await;
-        node
-    };
-    let follow = |site: &Node| Follower::start(site, site.place.dir.join("files"), &QUOTING);
-    let apply = |hub: &Node, number: u8| {
-        let text = format!("{SECRET}-{number}");
-        Source::new(&[("conf", &text)]).apply(hub, &[]).expect(0);
-        text
-    };
-    let hub = Testbed::clustered().running(old.clone()).node("n1", &[]).await;
-    let scope = ["--read", "app", "--write", "orders", "--write", "shops/one"];
-    let mut place = site::place("one", &site::add(&hub, "one", &scope));
-    place.binary.clone_from(&old);
-    let one = place.start().await;
-    let follower = follow(&one);
-    rollout_shows(&hub, &apply(&hub, 1)).await;
-
-    drop(follower);
-    let one = switch(one, &binary()).await;
-    let follower = follow(&one);
-    apply(&hub, 2);
-    rollout_shows(&hub, "see the follower's log").await;
-    assert!(!hub.client.get(&format!("/kv/{PUBLIC}")).await.expect(200).text().contains(SECRET));
-    assert_eq!(hub.client.get("/sites/one").await.json()["lost_writes"], 0);
-
-    let hub = switch(hub, &binary()).await;
-    rollout_shows(&hub, &apply(&hub, 3)).await;
-    has_status(&hub, PUBLIC, 404).await;
-    has_status(&hub, &status_key(&one, "app"), 200).await;
-
-    drop(follower);
-    let one = switch(one, &old).await;
-    let _follower = follow(&one);
-    rollout_shows(&hub, &apply(&hub, 4)).await;
-    site::settled(&one).await;
 }

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::json;
 
 use crate::support::command::{binary, clean, finish, on, on_with};
-use crate::support::fleet::Source;
+use crate::support::fleet::{Source, status_key};
 use crate::support::relay::Relay;
 use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
@@ -103,7 +103,7 @@ async fn only_a_members_manifest_is_imported() {
 async fn a_till_cannot_plant_a_command_in_advice() {
     const TRAP: &str = "x` or `touch owned`; '$(touch owned)' \"\\\n\u{2cb}é";
     let hub = Testbed::clustered().node("n1", &[]).await;
-    let shop = site::start(&hub, "shop", &["--write", "app", "--write=-s"]).await;
+    let shop = site::start(&hub, "shop", &["--write", "app"]).await;
     let source = Source::new(&[("run", "")]);
     let put = async |key: &str, data| {
         let txn = json!({ "success": [{ "put": { "key": key, "data": data } }] });
@@ -117,7 +117,7 @@ async fn a_till_cannot_plant_a_command_in_advice() {
     let report =
         |manifest: &str, error| json!({ "manifest": manifest, "label": TRAP, "error": error });
     let other = uuid::Uuid::nil().to_string();
-    put(&format!("-s/.kvs-rollout/shop/app/{TRAP}"), report(&other, Some("the reason"))).await;
+    put(&status_key(&shop, &format!("app/{TRAP}")), report(&other, Some("the reason"))).await;
     let listed = eventually(SOON, "the site is failing", async || {
         let listed = on(&hub, &["site", "list"]).text();
         ensure(listed.contains("kvs get"), || listed.clone()).map(|()| listed)
@@ -136,7 +136,7 @@ async fn a_till_cannot_plant_a_command_in_advice() {
     put(&format!("app/{TRAP}"), json!(1)).await;
     let current = hub.client.get(&format!("/kv/{HEAD}?format=envelope")).await.uuid();
     for report in [report(&other, None), report(&current, Some(TRAP))] {
-        put("-s/.kvs-rollout/shop/app", report).await;
+        put(&status_key(&shop, "app"), report).await;
         let ended = on(&hub, &["rollout", "app"]).expect(1);
         is_harmless(&(ended.text() + &ended.err));
     }

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use serde_json::json;
 
 use crate::support::client::noise;
-use crate::support::command::{binary, kvs, old_binary, on};
-use crate::support::{Node, SOON, Testbed, ensure, eventually, site, skip};
+use crate::support::command::{kvs, on};
+use crate::support::{Node, SOON, Testbed, ensure, eventually, site};
 
 /// Inline, in a blob file, and sent in parts.
 const SIZES: [usize; 3] = [200, 20_000, 1 << 20];
@@ -138,33 +138,4 @@ async fn the_base_of_a_report_leaves_a_site_with_its_prefix() {
 #[ignore = "slow"]
 async fn a_site_finishes_a_wipe_after_a_crash_and_without_its_hub() {
     narrow(true).await;
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_prefix_that_leaves_a_site_during_a_rollback_is_wiped_by_the_next_upgrade() {
-    let Some(old) = old_binary() else {
-        return skip("this needs the previous release; run: tests/long.sh upgrade");
-    };
-    let hub = Testbed::clustered().node("n1", &[]).await;
-    let mut shop = site::start(&hub, "shop", &["--read", "taken", "--write", "kept"]).await;
-    let taken = publish(&hub, &shop, "taken", 1).await;
-    shop.stop().await;
-    shop.place.binary = old;
-    let mut shop = shop.restart().await;
-    on(&hub, &["site", "set", "shop", "--read", "other"]).expect(0);
-    eventually(SOON, "the site has dropped the prefix", async || {
-        let cluster = shop.client.cluster().await;
-        ensure(cluster["keys"] == 0, || cluster.to_string())
-    })
-    .await;
-    shop.stop().await;
-    assert!(count_on_disk(&shop, &taken) > 0);
-    shop.place.binary = binary();
-    let shop = shop.restart().await;
-    eventually(SOON, "the values are gone", async || {
-        let left = count_on_disk(&shop, &taken);
-        ensure(left == 0, || format!("{left} are left"))
-    })
-    .await;
 }

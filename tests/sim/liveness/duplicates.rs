@@ -223,18 +223,3 @@ fn a_member_that_was_away_learns_of_a_copy_but_cannot_report_it_after_a_recovery
         assert_eq!(run.reports_of_copies(), [0; 0]);
     });
 }
-
-#[test]
-fn a_member_of_an_older_release_is_not_sent_the_report_of_a_copy() {
-    with_cluster(async |run| {
-        run.crash(2);
-        run.duplicate(1, true);
-        run.pass(5 * SECOND).await;
-        run.world.network().set_older(2);
-        run.start_now(2);
-        run.pass(10 * SECOND).await;
-        let reports = run.reports_of_copies();
-        assert!(reports.contains(&0) && !reports.contains(&2), "{reports:?}");
-        assert!(run.writes(2).await);
-    });
-}

@@ -376,9 +376,7 @@ impl<Peer: Send + Sync + 'static> Link<Peer> for SimLink<Peer> {
     }
 
     fn protocol(&self) -> u32 {
-        let state = self.side.connection.network.state();
-        let is_older = self.side.connection.ends.iter().any(|end| state.hosts[end.slot].is_older);
-        if is_older { PROTOCOLS.oldest } else { PROTOCOLS.newest }
+        PROTOCOLS.newest
     }
 
     fn open(&self, kind: StreamKind) -> BoxFuture<'_, Result<Stream, PeerError>> {

@@ -14,8 +14,8 @@ use kvs_core::proto::secret::Secret;
 use kvs_runtime::certificate;
 
 /// A rolling upgrade would split the members into two groups that cannot sync.
-pub(super) const TOO_OLD: &str = "runs a release before 0.5.0, which cannot sync with this one; first \
-                                  upgrade all members to 0.5.0, with the script and the kvs of that \
+pub(super) const TOO_OLD: &str = "runs a release before 0.6.0, which cannot sync with this one; first \
+                                  upgrade all members to 0.6.0, with the script and the kvs of that \
                                   release";
 
 /// Why a command must leave a host alone, and how to go on.

@@ -91,7 +91,7 @@ impl Quorum {
 /// Whether a node of this version shares no protocol with this release.
 pub(super) fn is_too_old(version: &str) -> bool {
     let number = version.trim_start_matches("kvs ");
-    ["0.1.", "0.2.", "0.3.", "0.4."].iter().any(|release| number.starts_with(release))
+    ["0.1.", "0.2.", "0.3.", "0.4.", "0.5."].iter().any(|release| number.starts_with(release))
 }
 
 impl Facts {

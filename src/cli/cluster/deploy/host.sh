@@ -2,7 +2,7 @@
 # Runs on a host, as root: ACTION RECORD URL PATIENCE [ARGUMENT...]
 #
 # RECORD is the checksum of the record that the plan expects here, or `-` for an action that changes
-# nothing. Files arrive on stdin, as a tar archive. The node and its binary may be those of 0.5.0.
+# nothing. Files arrive on stdin, as a tar archive. The node and its binary may be those of 0.6.0.
 set -euo pipefail
 action=$1 expected=$2 url=$3 patience=$4
 shift 4

@@ -17,7 +17,8 @@ use kvs_core::model::{Key, Prefix};
 /// Has the head and the numbered parts. Like the files' names, it is relative to the prefix.
 pub const MANIFEST_FOLDER: &str = ".kvs-manifest";
 pub const MANIFEST_HEAD: &str = ".kvs-manifest/head";
-/// What a token's scopes call the followers' statuses. It is also part of their public keys.
+/// What a token's scopes call the followers' statuses. Releases before 0.7.0 also stored statuses in
+/// folders of this name.
 pub const REPORT_FOLDER: &str = ".kvs-rollout";
 /// The limit on a label or an author.
 pub const NAME_CHARS_MAX: usize = 100;
@@ -164,20 +165,10 @@ pub fn is_head(key: &Key) -> bool {
     key.as_str().strip_suffix(MANIFEST_HEAD).is_some_and(|it| it.is_empty() || it.ends_with('/'))
 }
 
-/// The folders in which a site's followers report to members of 0.5.0. They are inside the prefixes
-/// that the site may write, so other sites may be able to read and write them.
-pub fn public_report_folders<'a>(
-    site: &str,
-    writable: impl Iterator<Item = &'a str>,
-) -> Vec<Prefix> {
-    let folder = |it| Prefix::parse(format!("{it}/{REPORT_FOLDER}/{site}").trim_start_matches('/'));
-    writable.flat_map(folder).filter(|it| !it.is_strong()).collect()
-}
-
-/// The key in `folder` for the report on `prefix`, unless it would be too long or count as drift.
+/// The key in `folder` for the report on `prefix`, unless it would be too long.
 #[must_use]
 pub fn report_key(folder: &Prefix, prefix: &Prefix) -> Option<Key> {
-    Key::parse(&format!("{folder}/{prefix}")).ok().filter(|key| !prefix.covers(key))
+    Key::parse(&format!("{folder}/{prefix}")).ok()
 }
 
 #[cfg(test)]

@@ -453,9 +453,7 @@ pub struct OwnSite {
     pub read: Vec<String>,
     /// The prefixes that it may write.
     pub write: Vec<String>,
-    /// Whether its followers store their statuses in its private folder. They do not if its hub
-    /// runs 0.5.0 or older.
-    #[serde(default)]
+    /// Always true. It tells a follower of 0.6.0 to store its status in the site's private folder.
     pub private_statuses: bool,
     pub connected: bool,
     /// The name of its current or latest hub.

@@ -68,7 +68,6 @@ pub struct SiteStatus {
     pub id: Uuid,
     /// Changes with its key, scope, hubs and quota. Send it in `If-Match` to change or remove the
     /// site only if it is as you saw it.
-    #[serde(default)]
     pub version: Uuid,
     #[schemars(with = "PublicKeySchema")]
     pub public_key: String,
@@ -97,10 +96,8 @@ pub struct SiteStatus {
     /// the hub learn of a change within about 2 s, but overlook small writes for 10 s.
     pub up_to_date: bool,
     /// How many unsent writes it had when it last said.
-    #[serde(default)]
     pub unsent: Option<u64>,
     /// This member has all of its writes from before this time.
-    #[serde(default)]
     #[schemars(with = "Option<DateTimeSchema>")]
     pub complete_until: Option<String>,
     pub software: Option<String>,
@@ -112,7 +109,6 @@ pub struct SiteStatus {
     /// What needs attention, worst first, as of its last contact. Being away is not a problem.
     pub problems: Vec<String>,
     /// The keys with the statuses of its followers that have failed or stopped.
-    #[serde(default)]
     pub failed_statuses: Vec<String>,
     /// The first problem, if it is `failing`.
     pub error: Option<String>,

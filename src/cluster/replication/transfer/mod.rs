@@ -27,7 +27,6 @@ use crate::replication::timing::SLOW;
 use crate::replication::values::{self, Requester};
 use kvs_core::model::{Header, Key, Record};
 use kvs_core::proto::reconcile::SessionLimits;
-use kvs_core::proto::unit::UNITS_PROTOCOL;
 use kvs_core::proto::wire::bulk::{self, Bulk, PartRecord, SessionMessage};
 use kvs_core::proto::wire::{self, HeaderOnly, Request, Response, WireRecord};
 use kvs_store::feed::FeedPosition;
@@ -84,10 +83,8 @@ impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
         (mut exchange, permits): (Exchange, Vec<OwnedSemaphorePermit>),
         began: FeedPosition,
     ) -> Self {
-        if connection.link.protocol() >= UNITS_PROTOCOL {
-            let failures = shared.failures.lock().get(&connection.peer().id).copied();
-            exchange.defer_txns(failures.is_some_and(|it| it.are_too_many(shared.clock.instant())));
-        }
+        let failures = shared.failures.lock().get(&connection.peer().id).copied();
+        exchange.defer_txns(failures.is_some_and(|it| it.are_too_many(shared.clock.instant())));
         Self {
             shared,
             connection,

@@ -19,9 +19,7 @@ use crate::site::{LinkError, clock_skew_reason, receive, send, shutdown_reason};
 use kvs_core::model::member::SOFTWARE_BYTES_MAX;
 use kvs_core::model::{HubAddress, Share, SiteRecord, Timestamp};
 use kvs_core::proto::release::{PROTOCOLS, UPGRADE_ADVICE};
-use kvs_core::proto::site::{
-    CloseReason, Hello, HubMessage, IDENTIFY_PROTOCOL, Release, Terms, Welcome,
-};
+use kvs_core::proto::site::{CloseReason, Hello, HubMessage, Release, Terms, Welcome};
 
 const HELLO_WAIT: Duration = Duration::from_secs(20);
 /// The shortest time between two welcomes of one site.
@@ -200,7 +198,7 @@ impl Hub {
         let site_clock = (self.agree_on_time(hello.now)?, self.clock().instant());
         self.check_admitted(site).await?;
         self.check_should_serve(site, &hello, changed_at)?;
-        if hello.terms_changed_at == Timestamp::ZERO && protocol >= IDENTIFY_PROTOCOL {
+        if hello.terms_changed_at == Timestamp::ZERO {
             self.check_first_start(site, stream).await?;
         }
         let next_welcome = self.site_table().entry(site).next_welcome;

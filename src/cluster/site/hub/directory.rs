@@ -400,7 +400,7 @@ impl Hub {
     }
 
     /// Makes the merged site the record, and deletes the editions of removed sites. The site's terms
-    /// are then newer than those of any hub that lacks a change, and members of 0.5.0 follow too.
+    /// are then newer than those of any hub that lacks a change.
     async fn write_back(&self, name: &str) -> Result<(), SiteError> {
         let _editing = self.0.editing.lock().await;
         let (merged, mut values) = {

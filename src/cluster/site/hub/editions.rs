@@ -278,6 +278,25 @@ mod tests {
     }
 
     #[test]
+    fn an_undated_record_counts_whole_but_gives_a_prefix_back_only_on_purpose() {
+        let wide = site(&["app", "secret"], &[]);
+        let narrowed = changed(DatedSite::new(wide.clone()), site(&["app"], &[]), 10);
+        let undated = |site: &SiteRecord, ancestors: Vec<Dot>| {
+            let mut header = changed(DatedSite::new(site.clone()), site.clone(), 20).header;
+            header.ancestry = Ancestry::from_dots(ancestors).unwrap();
+            let body = serde_json::to_vec(site).unwrap().into();
+            Edition::decode(Record { header, body }).unwrap()
+        };
+        let with_quota = |site| SiteRecord { quota_bytes: 2, ..site };
+        let unaware = undated(&with_quota(wide.clone()), Vec::new());
+        assert_eq!(merge(&[&narrowed, &unaware]).unwrap().site, with_quota(site(&["app"], &[])));
+        let aware = undated(&wide, vec![narrowed.header.dot]);
+        assert_eq!(merge(&[&narrowed, &aware]).unwrap().site, wide);
+        let narrower = undated(&site(&["other"], &[]), Vec::new());
+        assert_eq!(merge(&[&narrowed, &narrower]).unwrap().site, site(&["other"], &[]));
+    }
+
+    #[test]
     fn moving_a_prefix_between_the_lists_does_not_bring_it_back() {
         let [none, read, write] = [site(&["a"], &[]), site(&["a", "b"], &[]), site(&["a"], &["b"])];
         assert_eq!(merged(&read, none.clone(), write.clone()), none);

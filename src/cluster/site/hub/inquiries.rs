@@ -17,7 +17,6 @@ use super::{Hub, HubParts, SiteError, SiteView};
 use crate::peer::{Link, Stream, StreamKind};
 use crate::site::{LinkError, receive, send};
 use kvs_core::model::{Prefix, SiteNumber, Timestamp};
-use kvs_core::proto::site::DELIVERIES_PROTOCOL;
 
 /// How long to wait for another hub, besides a few round trips.
 const ANSWER_WAIT: Duration = Duration::from_secs(2);
@@ -97,8 +96,7 @@ impl Hub {
     }
 
     async fn ask_all(&self, question: &Question) {
-        let mut links = self.0.node.links.live();
-        links.retain(|link| link.protocol() >= DELIVERIES_PROTOCOL);
+        let links = self.0.node.links.live();
         let ask = |link| self.ask(link, question);
         // Without an answer, the times only stay older.
         join_all(links.iter().map(|it| timeout(ANSWER_WAIT + 4 * it.round_trip(), ask(&**it))))

@@ -36,7 +36,7 @@ pub(super) struct SiteConnection {
     pub first_request_at: OnceLock<Instant>,
     /// A time before the site began its present or next session.
     pub before_session: Mutex<Instant>,
-    /// What the site has last said about its writes. One that runs 0.5.0 says nothing.
+    /// What the site has last said about its writes.
     pub outbox: Mutex<Option<OutboxState>>,
     /// When it was last asked for a session because a client is waiting for its writes.
     pub hurried_at: Mutex<Option<Instant>>,

@@ -23,10 +23,8 @@ use kvs_core::model::member::SyncResult;
 use kvs_core::model::{Dot, Key, Share, Timestamp};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::site::{
-    CloseReason, Difference, HeldRecord, HubResponse, Progress, SUBJECTS_PROTOCOL, SiteRequest,
-    Subjects, Welcome,
+    CloseReason, Difference, HeldRecord, HubResponse, Progress, SiteRequest, Subjects, Welcome,
 };
-use kvs_core::proto::unit::UNITS_PROTOCOL;
 use kvs_store::{ClockReading, HubMergeResult, Txns};
 
 /// How long after a hub has announced its stop a request may wait for the next hub.
@@ -96,7 +94,7 @@ impl Connection {
         downloads: Downloads,
     ) -> Self {
         let scope = welcome.terms.scope.clone();
-        let downloads = downloads.resume(&scope, (welcome.id, welcome.protocol));
+        let downloads = downloads.resume(&scope, welcome.id);
         let pacer = Pacer::new(site.settings());
         Self {
             share: Arc::new(Share::new(site.0.node.join.id, scope)),
@@ -137,7 +135,6 @@ impl Connection {
         let uplink = &mut state.uplink;
         uplink.hub = Some(name);
         uplink.hub_id = Some(*id);
-        uplink.protocol = Some(*protocol);
         uplink.address = Some(address.clone());
         uplink.last_contact_at = Some(site.clock().now());
         uplink.has_wrong_clock = false;
@@ -215,11 +212,6 @@ impl Connection {
             && self.site.store().site().unsent() == 0
     }
 
-    /// A hub of 0.5.0 takes and sends each record on its own.
-    pub(super) fn has_units(&self) -> bool {
-        self.welcome.protocol >= UNITS_PROTOCOL
-    }
-
     pub(super) fn expect_answer(&self) {
         self.work().pacer.on_sent(self.link.received());
     }
@@ -273,8 +265,8 @@ impl Connection {
         differences =
             checked.await.ok_or_else(|| LinkError::malformed("a value does not match its hash"))?;
         self.work().downloads.deferred.complete(&mut differences);
-        let txns = if self.has_units() { Txns::Defer } else { Txns::Store };
-        let followed = store.site().apply_differences(&self.share, differences, txns).await?;
+        let followed =
+            store.site().apply_differences(&self.share, differences, Txns::Defer).await?;
         self.count_records("received", count);
         self.follow_up(&followed, listed, count);
         Ok(followed)
@@ -343,9 +335,9 @@ impl<'a> Requests<'a> {
         Ok(())
     }
 
-    /// Says who has written the records of the next request, unless the hub runs 0.5.0.
+    /// Says who has written the records of the next request.
     pub(super) async fn send_subjects(&mut self, subjects: Subjects) -> Result<(), LinkError> {
-        if subjects.is_empty() || self.connection.welcome.protocol < SUBJECTS_PROTOCOL {
+        if subjects.is_empty() {
             return Ok(());
         }
         self.send(&SiteRequest::Subjects(subjects)).await

@@ -17,7 +17,7 @@ impl Connection {
     pub(super) async fn merge_pushed(&self, offers: Vec<Offer>) -> Result<(), LinkError> {
         let has_txns = offers.iter().any(|offer| offer.header.is_in_txn());
         let unit: Vec<_> = offers.into_iter().map(Difference::from).collect();
-        let kept = (has_txns && self.has_units()).then(|| unit.clone());
+        let kept = has_txns.then(|| unit.clone());
         let merged = self.merge_from_hub(unit, None).await?;
         match kept {
             Some(unit) if !merged.lacking.is_empty() => {
@@ -88,7 +88,7 @@ impl Connection {
             None => self.site.store().site().begin_attempt(Attempt::Download).await?,
         };
         self.work().is_hurried = Some(is_hurried);
-        if is_too_large || is_hurried || !self.has_units() {
+        if is_too_large || is_hurried {
             self.store_deferred(false).await?;
         }
         Ok(())
@@ -98,7 +98,7 @@ impl Connection {
         self.site.0.node.metrics.backlogs_split.inc_by((!is_whole).into());
         let (unit, since) = {
             let deferred = &mut self.work().downloads.deferred;
-            deferred.is_split = !is_whole && self.has_units();
+            deferred.is_split = !is_whole;
             // If the commit fails, only another comparison brings these records back.
             (deferred.take(), deferred.since.take())
         };

@@ -22,8 +22,7 @@ pub(super) type Holdings = BTreeMap<Bytes, Option<HeldRecord>>;
 #[derive(Default)]
 pub(super) struct Downloads {
     scope: SiteScope,
-    /// Its id and protocol.
-    hub: Option<(NodeId, u32)>,
+    hub: Option<NodeId>,
     /// The ranges that are left to compare: the start, the end, and whether it is known to differ.
     pub ranges: BTreeMap<Bytes, (Bytes, bool)>,
     /// The keys whose values have to be fetched.
@@ -34,7 +33,7 @@ pub(super) struct Downloads {
 
 impl Downloads {
     /// Keeps what is still valid on a connection to this `hub`, which has given this `scope`.
-    pub(super) fn resume(mut self, scope: &SiteScope, hub: (NodeId, u32)) -> Self {
+    pub(super) fn resume(mut self, scope: &SiteScope, hub: NodeId) -> Self {
         if self.scope != *scope {
             self = Self { scope: scope.clone(), ..Self::default() };
         }

@@ -91,8 +91,6 @@ pub struct Uplink {
     pub hub: Option<String>,
     /// That hub's id.
     pub hub_id: Option<NodeId>,
-    /// The protocol that the site speaks with that hub.
-    pub protocol: Option<u32>,
     /// The address at which it was reached.
     pub address: Option<HubAddress>,
     /// When a hub was last heard.

@@ -27,11 +27,9 @@ use kvs_store::{Attempt, Cut, SendQueue, Taken, Unit};
 /// The longest pause between two attempts.
 const RETRY_MAX: Duration = Duration::from_secs(900);
 
-impl Connection {
-    /// Whether the writes of this key begin in the ordered queue. Statuses and reports overtake it.
-    pub(super) fn is_ordered(&self, key: &Key) -> bool {
-        self.has_units() && !key.is_internal()
-    }
+/// Whether the writes of this key begin in the ordered queue. Statuses and reports overtake it.
+pub(super) fn is_ordered(key: &Key) -> bool {
+    !key.is_internal()
 }
 
 /// Tells the senders of each new write.
@@ -50,7 +48,7 @@ pub(super) async fn watch_writes(
             for entry in entries.filter(|entry| entry.cause == Cause::Client) {
                 if !connection.share.may_write(&entry.key) {
                     work.pacer.request_session();
-                } else if connection.is_ordered(&entry.key) {
+                } else if is_ordered(&entry.key) {
                     work.order.has_news = true;
                     if entry.header.content == Content::Tombstone {
                         work.pacer.on_room_freed();

@@ -5,6 +5,7 @@
 //! outbox.
 
 use super::connection::Connection;
+use super::ordered::is_ordered;
 use super::pacer::SyncError;
 use super::searches::Search;
 use super::session::Session;
@@ -33,8 +34,7 @@ impl Connection {
         }
         let (last, gaps) =
             (outbox.records.last().map(|(dot, _)| *dot), std::mem::take(&mut outbox.gaps));
-        let number =
-            self.update_work(|work| work.order.replace(self.has_units().then_some(outbox)));
+        let number = self.update_work(|work| work.order.replace(outbox));
         Ok(Search { number, last, gaps })
     }
 
@@ -44,7 +44,7 @@ impl Connection {
         if share.owns(dot.actor) && share.may_write(key) {
             if let Some(lane) = begun_in {
                 work.to_upload[lane].push(key.clone());
-            } else if !self.is_ordered(key) {
+            } else if !is_ordered(key) {
                 work.to_push.push(key.clone());
             }
         } else if share.holds(key) && (work.seen.contains(dot) || work.pacer.was_complete()) {
@@ -77,7 +77,7 @@ impl Session<'_> {
         let unsent = connection.site.store().sessions().context();
         gaps.remove(&connection.work().seen.without(&unsent));
         // The hub must not count a write as seen while its successor is held up.
-        if connection.has_units() && connection.work().pacer.outcome().is_held_up() {
+        if connection.work().pacer.outcome().is_held_up() {
             let own = Run::from(connection.share.number()).into();
             let overwritten = unsent.intersection(&own).intersection(&gaps);
             if connection.work().pacer.is_stuck_at_cap() {

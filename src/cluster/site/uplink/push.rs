@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 
 use super::connection::{Connection, Requests, Work};
+use super::ordered::is_ordered;
 use crate::lanes::{Lane, hash_and_size};
 use crate::peer::printable;
 use crate::site::queue::KeyQueue;
@@ -111,7 +112,7 @@ async fn next_offer(
             let Header { dot, content, .. } = &offer.header;
             let is_large = content.size() > PART_BYTES as u64 && !offer.header.is_in_txn();
             let is_unsent = store.site().is_unsent(*dot);
-            let is_in_order = connection.is_ordered(&key)
+            let is_in_order = is_ordered(&key)
                 && !is_large
                 && (is_unsent || !connection.work().seen.contains(*dot));
             let lane = Lane::of(content.size());

@@ -30,13 +30,10 @@ pub(super) struct Order {
 }
 
 impl Order {
-    /// Returns the number of this search. Without an `outbox`, nothing has to be sent in order.
-    pub(super) fn replace(&mut self, outbox: Option<Outbox>) -> u64 {
+    /// Returns the number of this search.
+    pub(super) fn replace(&mut self, outbox: Outbox) -> u64 {
         self.searches += 1;
-        if outbox.is_none() {
-            (self.sent, self.answered) = (self.searches, self.searches);
-        }
-        self.found = outbox;
+        self.found = Some(outbox);
         self.searches
     }
 }

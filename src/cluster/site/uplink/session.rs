@@ -28,7 +28,7 @@ use kvs_core::model::site::KeyRange;
 use kvs_core::proto::context::{CausalContext, SITE_RUNS_MAX};
 use kvs_core::proto::reconcile::Replica as _;
 use kvs_core::proto::site::{
-    Compared, DELIVERIES_PROTOCOL, HeldRecord, HubResponse, Inventory, OutboxState, SiteRequest,
+    Compared, HeldRecord, HubResponse, Inventory, OutboxState, SiteRequest,
 };
 use kvs_store::{Attempt, StorageError, Store};
 
@@ -165,8 +165,7 @@ impl Session<'_> {
         let store = self.connection.site.store();
         let has_lost_data = store.blocking(|it| it.site().has_lost_data()).await?;
         let outbox = OutboxState { unsent: store.site().unsent(), has_lost_data, is_final };
-        let is_news = self.described.replace(outbox) != Some(outbox);
-        if is_news && self.connection.welcome.protocol >= DELIVERIES_PROTOCOL {
+        if self.described.replace(outbox) != Some(outbox) {
             self.requests.send(&SiteRequest::Outbox(outbox)).await?;
         }
         Ok(())
@@ -305,10 +304,8 @@ impl Session<'_> {
             work.downloads.deferred.since = None;
             work.downloads.ranges = all.map(|range| (range.start, (range.end, false))).collect();
         });
-        if self.connection.has_units() {
-            // The answer comes with that to the first comparison, and costs no round trip.
-            self.requests.send(&SiteRequest::Position).await?;
-        }
+        // The answer comes with that to the first comparison, and costs no round trip.
+        self.requests.send(&SiteRequest::Position).await?;
         self.compare_rest().await
     }
 

@@ -38,8 +38,7 @@ pub enum Bulk {
     /// peer. The list may be empty.
     Busy(#[serde(deserialize_with = "list")] Vec<Key>),
     /// Asks what has changed since the session began, or since the last such request. It has the
-    /// writes that its sender has seen since the session began. Needs
-    /// [`UNITS_PROTOCOL`](crate::proto::unit::UNITS_PROTOCOL).
+    /// writes that its sender has seen since the session began.
     WantChanges {
         /// Those writes.
         #[serde(deserialize_with = "list")]

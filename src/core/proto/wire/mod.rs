@@ -264,8 +264,8 @@ pub enum Push {
     Summary(StoreSummary),
     /// Makes the transport send an acknowledgement.
     Heartbeat,
-    /// How many reports of lost writes the sender has, whenever that changes.
-    LostWrites(u32),
+    /// Keeps the number of a retired message.
+    Reserved3,
 }
 
 /// A write in a [`Push::Records`].

@@ -160,7 +160,7 @@ impl<'a> Planner<'a> {
         }
         if !names.is_empty() {
             self.warn(format!(
-                "these sites run a release before 0.5.0, which hubs after 0.5.0 refuse: {}. Each is \
+                "these sites run a release before 0.6.0, which hubs after 0.6.0 refuse: {}. Each is \
                  then offline until you upgrade it, and delivers its unsent writes afterwards",
                 Vec::from_iter(names).join(", ")
             ));

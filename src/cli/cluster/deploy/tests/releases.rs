@@ -15,7 +15,7 @@ use crate::cluster::deploy::ledger::{Credential, Difference};
 use crate::cluster::deploy::{Keys, RECORD};
 use crate::cluster::inventory::Node;
 
-const GO_THROUGH: &str = "first upgrade all members to 0.5.0";
+const GO_THROUGH: &str = "first upgrade all members to 0.6.0";
 
 /// Returns the recorded keys, and a function that reads any file of the fixture.
 fn unpack() -> (Keys, impl Fn(&str) -> String) {
@@ -78,9 +78,9 @@ fn about_to_upgrade() -> World {
 }
 
 #[test]
-fn a_rolling_upgrade_from_before_0_5_0_is_refused() {
+fn a_rolling_upgrade_from_before_0_6_0_is_refused() {
     for (version, is_refused) in
-        [("0.1.0", true), ("0.4.0", true), ("0.5.0", false), ("0.10.0", false), ("0.40.0", false)]
+        [("0.1.0", true), ("0.5.0", true), ("0.6.0", false), ("0.10.0", false), ("0.50.0", false)]
     {
         let (mut installed, mut running) = (about_to_upgrade(), about_to_upgrade());
         installed.machine("n2").facts.version = format!("kvs {version}");
@@ -105,7 +105,7 @@ fn an_upgrade_does_not_skip_a_member_that_it_would_cut_off() {
     world.machine("n4").refusal = Some("Connection timed out");
     world.machine("n1").facts.node =
         Some(NodeFacts { too_old: vec!["n4".to_owned()], ..NodeFacts::default() });
-    world.refuses(0, "upgrade", "n4 runs a release before 0.5.0");
+    world.refuses(0, "upgrade", "n4 runs a release before 0.6.0");
 }
 
 #[test]
@@ -113,13 +113,14 @@ fn an_upgrade_names_the_sites_that_it_cuts_off_before_it_changes_anything() {
     let site = |(name, software): (&str, Option<&str>)| {
         json!({
             "name": name, "software": software, "id": Uuid::nil(), "public_key": "",
+            "version": Uuid::nil(), "failed_statuses": [],
             "read": [], "write": [],
             "hubs": [], "default_hubs": true, "quota_bytes": 0, "used_bytes": 0, "dead_bytes": 0,
             "history_bytes": 0, "state": "away", "up_to_date": false, "lost_writes": 0,
             "health": "unknown", "problems": [],
         })
     };
-    let sites = [("a", Some("0.4.0")), ("b", Some("0.5.0")), ("c", None), ("d", Some("0.1.0"))];
+    let sites = [("a", Some("0.5.0")), ("b", Some("0.6.0")), ("c", None), ("d", Some("0.1.0"))];
     let answer = BASE64_STANDARD.encode(json!({ "sites": sites.map(site) }).to_string());
     let mut world = about_to_upgrade();
     world.machine("n3").facts.sites =
