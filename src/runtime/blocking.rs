@@ -10,6 +10,7 @@
 //! has done neither.
 
 use std::cell::Cell;
+use std::mem::DropGuard;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Weak};
 
@@ -35,13 +36,7 @@ thread_local! {
 
 /// Runs `work` in `mode`, and also returns the mode that it has ended in.
 fn in_mode<T>(mode: Mode, work: impl FnOnce() -> T) -> (T, Mode) {
-    struct Restore(Mode);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            MODE.set(self.0);
-        }
-    }
-    let _restore = Restore(MODE.replace(mode));
+    let _restore = DropGuard::new(MODE.replace(mode), |before| MODE.set(before));
     (work(), MODE.get())
 }
 

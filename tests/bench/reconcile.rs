@@ -14,7 +14,6 @@ mod figure;
 mod settings;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
@@ -263,7 +262,7 @@ impl Side {
         let records = &self.records;
         let element = &self.element;
         let read = &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(records, element, from, to));
-        let Ok(()) = self.tree.apply::<Infallible>(&deltas, read);
+        let Ok(()) = self.tree.apply::<!>(&deltas, read);
     }
 
     fn summary(&self) -> StoreSummary {
@@ -297,7 +296,7 @@ fn sum(
 }
 
 impl Replica for Side {
-    type Error = Infallible;
+    type Error = !;
     fn root(&self) -> Sum {
         self.tree.root()
     }
@@ -310,17 +309,12 @@ impl Replica for Side {
     fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
         self.tree.boundaries(level, from, to, most)
     }
-    fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, Infallible> {
+    fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, !> {
         let read =
             &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(&self.records, &self.element, from, to));
         self.tree.sum(from, to, read)
     }
-    fn subranges(
-        &self,
-        level: u8,
-        from: &[u8],
-        to: Option<&[u8]>,
-    ) -> Result<Vec<BlockSum>, Infallible> {
+    fn subranges(&self, level: u8, from: &[u8], to: Option<&[u8]>) -> Result<Vec<BlockSum>, !> {
         let read =
             &mut |from: &[u8], to: Option<&[u8]>| Ok(sum(&self.records, &self.element, from, to));
         self.tree.subranges(level, from, to, read)
@@ -330,7 +324,7 @@ impl Replica for Side {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
-    ) -> Result<(), Infallible> {
+    ) -> Result<(), !> {
         for (key, (_, hash)) in inside(&self.records, from, to) {
             let id = self.element.element(key, hash).short();
             if visit(ListedRecord { key, id, bytes: BODY.len() as u64 }).is_break() {
@@ -339,7 +333,7 @@ impl Replica for Side {
         }
         Ok(())
     }
-    fn record(&self, key: &Key) -> Result<Option<Record>, Infallible> {
+    fn record(&self, key: &Key) -> Result<Option<Record>, !> {
         let entry = self.records.get(key.as_bytes());
         let record = |(at, _): &(Timestamp, _)| Record {
             header: header(at.micros()),
@@ -347,7 +341,7 @@ impl Replica for Side {
         };
         Ok(entry.map(record))
     }
-    fn header_only(&self, _: &Key, _: u64) -> Result<Option<Header>, Infallible> {
+    fn header_only(&self, _: &Key, _: u64) -> Result<Option<Header>, !> {
         Ok(None)
     }
     fn id(&self, key: &Key, header: &Header) -> ShortId {

@@ -3,6 +3,7 @@
 //! checks.
 
 use std::collections::BTreeMap;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -77,20 +78,6 @@ pub(crate) struct Reply<T> {
     pub(crate) node: usize,
     /// Whether an earlier attempt may have taken effect.
     pub(crate) was_in_doubt: bool,
-}
-
-/// Notices if the caller drops a call during an attempt. Otherwise a caller with a short deadline
-/// would never leave a frozen node.
-struct Unfinished<'a> {
-    nodes: &'a Arc<Nodes>,
-    node: usize,
-    is_strong: bool,
-}
-
-impl Drop for Unfinished<'_> {
-    fn drop(&mut self) {
-        self.nodes.mark_suspect(self.node, self.is_strong);
-    }
 }
 
 impl Nodes {
@@ -179,9 +166,10 @@ impl Nodes {
                         .is_some_and(|it| self.is_worth_retrying(it)));
             let needs_check =
                 is_interactive && has_alternative && self.last_answered() != Some(node);
-            let unfinished = Unfinished { nodes: self, node, is_strong };
+            // Otherwise a caller that drops its calls after a short time would never leave a frozen node.
+            let unfinished = DropGuard::new(node, |node| self.mark_suspect(node, is_strong));
             let attempt = self.attempt(node, request, uuid, doubt.is_some(), needs_check).await;
-            std::mem::forget(unfinished);
+            DropGuard::dismiss(unfinished);
             if let Some(slot) = &slot {
                 slot.report(attempt.as_ref().err());
             }

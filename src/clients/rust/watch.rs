@@ -1,7 +1,6 @@
 //! Follows a node's `/watch`, reconnects, and moves to another node if that is better.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -198,7 +197,7 @@ impl<T> Stream<T> {
     }
 
     /// Reads from `node`, which changes whenever another is better.
-    async fn follow(&mut self, node: &mut usize, needs_check: bool) -> Result<Infallible> {
+    async fn follow(&mut self, node: &mut usize, needs_check: bool) -> Result<!> {
         let nodes = self.nodes.clone();
         if needs_check {
             nodes.check_alive(*node, CHECK_TIMEOUT).await?;
@@ -214,7 +213,7 @@ impl<T> Stream<T> {
         }
     }
 
-    async fn read(&mut self, node: usize) -> Result<Infallible> {
+    async fn read(&mut self, node: usize) -> Result<!> {
         let endpoint = self.nodes.endpoint(node).clone();
         let timeout = self.nodes.timeout.max(WATCH_SILENCE_MAX);
         let request = self.nodes.request_to(node, Method::GET, &self.path).await;

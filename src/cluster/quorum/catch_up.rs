@@ -9,7 +9,6 @@
 //! it stays useful whatever the voter has promised in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -190,7 +189,7 @@ impl QuorumShared {
     }
 
     /// Fetches the registers that are wanted from a peer.
-    pub(super) async fn run_catch_ups(&self, link: &dyn Link, peer: &Peer) -> Infallible {
+    pub(super) async fn run_catch_ups(&self, link: &dyn Link, peer: &Peer) -> ! {
         let work = async |register| {
             let view = self.store.votes().view();
             if let Err(error) = Box::pin(self.catch_up(link, peer, &view, register)).await {

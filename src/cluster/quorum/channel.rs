@@ -6,7 +6,6 @@
 //! silent while no strong key is in use.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -236,7 +235,7 @@ impl QuorumShared {
         link: &dyn Link,
         peer: &Peer,
         mut backlog: RequestBacklog,
-    ) -> Infallible {
+    ) -> ! {
         loop {
             let Err(error) = self.send_requests(link, peer, &mut backlog).await;
             tracing::debug!(peer = %peer.channel.name, %error, "cannot reach a voter; trying again");
@@ -251,7 +250,7 @@ impl QuorumShared {
         link: &dyn Link,
         peer: &Peer,
         backlog: &mut RequestBacklog,
-    ) -> Result<Infallible, ChannelError> {
+    ) -> Result<!, ChannelError> {
         let channel = &peer.channel;
         let mut stream = link.open(StreamKind::Quorum).await?;
         let mut told = None;

@@ -3,7 +3,6 @@
 //! Only some members meet both processes, and an operator may ask any member. So the members pass
 //! the report on. It belongs to one generation of the quorum, and a recovery ends it.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use super::messages::RpcMessage;
@@ -44,7 +43,7 @@ impl QuorumShared {
     }
 
     /// Tells a peer of this node's report, for as long as there is one.
-    pub(super) async fn run_divergence_sender(&self, peer: &Peer) -> Infallible {
+    pub(super) async fn run_divergence_sender(&self, peer: &Peer) -> ! {
         loop {
             self.clock.tick(CHECK_EVERY).await;
             let Some((seed, name)) = self.store.votes().copied_voter() else { continue };

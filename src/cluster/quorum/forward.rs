@@ -6,7 +6,6 @@
 //! its calls and its replies there.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -126,7 +125,7 @@ impl QuorumShared {
         link: &dyn Link,
         peer: &Peer,
         mut outbox: mpsc::UnboundedReceiver<Encoded>,
-    ) -> Infallible {
+    ) -> ! {
         let mut open: Option<Stream> = None;
         while let Some((first, _permit)) = outbox.recv().await {
             let mut bytes = first.len();

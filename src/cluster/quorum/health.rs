@@ -4,7 +4,6 @@
 //! [route](super::route), refuse a hopeless request or answer a health check without sending a
 //! message.
 
-use std::convert::Infallible;
 use std::mem::discriminant;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -109,7 +108,7 @@ impl QuorumShared {
 
     /// Notes when the route was lost, logs its changes, and forgets the relayed writes that have
     /// had their time.
-    pub(super) async fn run_timers(&self) -> Infallible {
+    pub(super) async fn run_timers(&self) -> ! {
         // Which voter is nearest can change with every measurement, so that alone is not logged.
         let kind = |route: &Route| (discriminant(route), route.reason().map(discriminant));
         let mut logged = Some(kind(&Route::Here));
@@ -145,7 +144,7 @@ impl QuorumShared {
     }
 
     /// Tells a peer of each change in this voter's health.
-    pub(super) async fn run_health_sender(&self, peer: &Peer) -> Infallible {
+    pub(super) async fn run_health_sender(&self, peer: &Peer) -> ! {
         let mut told = VoterHealth::ASSUMED;
         loop {
             let survey = self.survey(&self.store.votes().view());

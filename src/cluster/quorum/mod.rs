@@ -28,7 +28,6 @@ mod tests;
 mod voters;
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -239,10 +238,7 @@ impl Quorum {
     }
 
     /// Starts to use a connection. It is in use until the returned future is dropped.
-    pub fn connect(
-        &self,
-        link: Arc<dyn Link>,
-    ) -> (QuorumLink, impl Future<Output = Infallible> + use<>) {
+    pub fn connect(&self, link: Arc<dyn Link>) -> (QuorumLink, impl Future<Output = !> + use<>) {
         let (channel, backlog) = Channel::new(&*link);
         let (rpcs, outbox) = PendingRpcs::new();
         let peer = Peer {

@@ -42,8 +42,8 @@ impl QuorumRunner {
             biased;
             () = stop.cancelled() => {}
             () = queues.serve(queued) => {}
-            never = shared.run_voter() => match never {},
-            never = shared.run_timers() => match never {},
+            never = shared.run_voter() => never,
+            never = shared.run_timers() => never,
         }
     }
 }

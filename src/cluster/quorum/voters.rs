@@ -2,7 +2,6 @@
 //! itself to keep its vote.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -454,7 +453,7 @@ impl QuorumShared {
     }
 
     /// Does whatever this node's view calls for, and starts over whenever that changes.
-    pub(super) async fn run_voter(&self) -> Infallible {
+    pub(super) async fn run_voter(&self) -> ! {
         // A former member keeps the voters of its cluster.
         let has_voters = |config: &VoterConfig| config.exists() && !config.voters.is_empty();
         while self.is_standalone && !has_voters(&self.store.votes().view().config) {

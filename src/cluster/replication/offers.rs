@@ -7,7 +7,6 @@
 //! The writes of transactions wait until everything in their offer has arrived.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::time::Instant;
@@ -57,7 +56,7 @@ pub(super) async fn run_sender(
     shared: Arc<Shared>,
     connection: Arc<PeerConnection>,
     lane: Lane,
-) -> Infallible {
+) -> ! {
     let queue = &connection.offers[lane];
     loop {
         let units = queue.take_batch();

@@ -5,7 +5,6 @@
 //! so the next write reaches it at once. Large values are handed over to [`offers`].
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -39,7 +38,7 @@ const UNIT_BYTES_MIN: usize = 16 << 10;
 const SUMMARY_PAUSE: Duration = Duration::from_millis(7);
 
 /// Keeps a push stream open until the task is aborted.
-pub(super) async fn run_push(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> Infallible {
+pub(super) async fn run_push(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> ! {
     loop {
         let Err(error) = Pusher::run(&shared, &connection).await;
         tracing::debug!(peer = %connection.peer().name, %error, "cannot push; trying again");
@@ -72,10 +71,7 @@ struct Pusher<'a> {
 }
 
 impl<'a> Pusher<'a> {
-    async fn run(
-        shared: &'a Shared,
-        connection: &'a PeerConnection,
-    ) -> Result<Infallible, StreamError> {
+    async fn run(shared: &'a Shared, connection: &'a PeerConnection) -> Result<!, StreamError> {
         let id = connection.peer().id;
         let mut pusher = Self {
             shared,
@@ -97,7 +93,7 @@ impl<'a> Pusher<'a> {
         pusher.run_sender().await
     }
 
-    async fn run_sender(&mut self) -> Result<Infallible, StreamError> {
+    async fn run_sender(&mut self) -> Result<!, StreamError> {
         let Shared { clock, settings, .. } = self.shared;
         // Polling the fingerprint catches changes that bypass the feed, and all changes if
         // `sync.push` is off.

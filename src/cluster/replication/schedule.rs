@@ -4,7 +4,6 @@
 //! peer starts serves just as well. A failed session needs no cleanup, because the next one finds
 //! whatever still differs.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -18,10 +17,7 @@ use super::shared::Shared;
 use kvs_core::model::member::SyncResult;
 
 /// Runs the sessions that are due, until the task is aborted.
-pub(super) async fn run_anti_entropy(
-    shared: Arc<Shared>,
-    connection: Arc<PeerConnection>,
-) -> Infallible {
+pub(super) async fn run_anti_entropy(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> ! {
     let mut rng = shared.clock.rng();
     loop {
         match next_session(&shared, &connection) {

@@ -4,7 +4,6 @@
 //! afterwards, and the peer acknowledges each with an empty frame. Nothing is sent twice on a
 //! stream, so nodes that cap or refuse different entries do not keep exchanging them.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use tokio::time::timeout;
@@ -19,7 +18,7 @@ use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::wire;
 
 /// Sends the system set to the peer until the task is aborted.
-pub(super) async fn run_sender(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> Infallible {
+pub(super) async fn run_sender(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> ! {
     loop {
         let Err(error) = send_updates(&shared, &connection).await;
         let peer = &connection.peer().name;
@@ -28,10 +27,7 @@ pub(super) async fn run_sender(shared: Arc<Shared>, connection: Arc<PeerConnecti
     }
 }
 
-async fn send_updates(
-    shared: &Shared,
-    connection: &PeerConnection,
-) -> Result<Infallible, StreamError> {
+async fn send_updates(shared: &Shared, connection: &PeerConnection) -> Result<!, StreamError> {
     let mut changes = shared.store.system_set().watch();
     let mut stream = connection.link.open(StreamKind::System).await?;
     let mut sent = Arc::<SystemSet>::default();

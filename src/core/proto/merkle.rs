@@ -429,7 +429,6 @@ fn block_of<'a, S>(blocks: &'a mut Blocks<S>, key: &[u8]) -> (&'a [u8], &'a mut 
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use proptest::prelude::*;
 
@@ -482,7 +481,7 @@ mod tests {
         }
         let mut deltas: Vec<_> = deltas.into_values().collect();
         deltas.retain(|delta| delta.old.is_some() || delta.new.is_some());
-        let applied = tree.apply::<Infallible>(&deltas, &mut |from, to| Ok(naive(held, from, to)));
+        let applied = tree.apply::<!>(&deltas, &mut |from, to| Ok(naive(held, from, to)));
         assert_eq!(applied, Ok(()));
     }
 
@@ -512,7 +511,7 @@ mod tests {
             let to = to.as_ref().map(|to| &to[..]);
             let mut read = |from: &[u8], to: Option<&[u8]>| {
                 assert_eq!(tree.boundaries(1, from, to, 1), 0, "a read spans more than one leaf");
-                Ok::<_, Infallible>(naive(&held, from, to))
+                Ok::<_, !>(naive(&held, from, to))
             };
             prop_assert_eq!(tree.sum(&from, to, &mut read), Ok(naive(&held, &from, to)));
             for level in 1..=tree.height() + 1 {
@@ -597,7 +596,7 @@ mod tests {
     }
 
     fn apply_to_sixty(deltas: &[Delta]) {
-        let _ = sixty().apply::<Infallible>(deltas, &mut |_, _| Ok(Sum::default()));
+        let _ = sixty().apply::<!>(deltas, &mut |_, _| Ok(Sum::default()));
     }
 
     #[test]
@@ -619,8 +618,7 @@ mod tests {
         let mut tree = sixty();
         let key = tree.levels[0].keys().nth(1).unwrap().clone();
         let new = Some(tree.key.element(&key, &[9; 32]));
-        let _ = tree
-            .apply::<Infallible>(&[Delta { key, old: None, new }], &mut |_, _| Ok(Sum::default()));
+        let _ = tree.apply::<!>(&[Delta { key, old: None, new }], &mut |_, _| Ok(Sum::default()));
     }
 
     #[test]
@@ -629,7 +627,7 @@ mod tests {
         let mut tree = empty_tree();
         let old = Some(Element([1; 32]));
         let delta = Delta { key: (*b"k").into(), old, new: None };
-        let _ = tree.apply::<Infallible>(&[delta], &mut |_, _| Ok(Sum::default()));
+        let _ = tree.apply::<!>(&[delta], &mut |_, _| Ok(Sum::default()));
     }
 
     #[test]

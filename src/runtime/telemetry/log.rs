@@ -156,10 +156,7 @@ pub fn flush() {
 
 /// Replaces the default hook, which would block if nothing is reading stderr.
 fn log_panic(panic: &PanicHookInfo<'_>) {
-    let payload = panic.payload();
-    let text = payload.downcast_ref::<&str>().copied();
-    let text = text.or_else(|| payload.downcast_ref::<String>().map(String::as_str));
-    let text = text.unwrap_or("no message");
+    let text = panic.payload_as_str().unwrap_or("no message");
     let location = panic.location().map_or_default(ToString::to_string);
     let thread = std::thread::current();
     let thread = thread.name().unwrap_or_default();

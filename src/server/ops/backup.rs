@@ -1,7 +1,6 @@
 //! Backups, on request and on a schedule.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
@@ -79,18 +78,16 @@ impl<'a> Backups<'a> {
     }
 
     /// Takes a backup at every `backup.every` interval, if set, and prunes old ones.
-    pub(crate) async fn run_schedule(self) -> Infallible {
+    pub(crate) async fn run_schedule(self) -> ! {
         let node = &self.ops.node;
         let Some(dir) = node.config.backup.dir.as_deref() else {
-            std::future::pending::<Infallible>().await
+            std::future::pending::<!>().await
         };
         let found = node.store.disk().backups(dir.to_owned()).await.unwrap_or_default();
         let now = node.clock.now();
         let made_at = found.iter().map(|(_, backup)| backup.made_at).find(|at| *at <= now);
         node.backups.send_modify(|state| state.made_at = state.made_at.or(made_at));
-        let Some(every) = node.config.backup.every else {
-            std::future::pending::<Infallible>().await
-        };
+        let Some(every) = node.config.backup.every else { std::future::pending::<!>().await };
         // If the latest one is dated in the future, its age is unknown, so the next is due now.
         let latest = found.into_iter().map(|(_, backup)| backup).find(|backup| backup.scheduled);
         let latest = latest.map(|backup| backup.made_at).filter(|at| *at <= now);

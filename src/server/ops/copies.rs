@@ -54,7 +54,7 @@ impl Ops {
                 biased;
                 counted = timeout(wait, self.await_progress(enough)) => counted,
                 why = self.await_abort(caller) => return Err(why),
-                never = sessions => match never {},
+                never = sessions => never,
             };
             self.recheck(caller)?;
             copies = counted.unwrap_or_else(|_| self.count_copies(writes));

@@ -5,7 +5,6 @@
 //! heartbeats stay in memory, so they use neither the link nor the disk.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -105,7 +104,7 @@ impl Ops {
     }
 
     /// Keeps `site` informed of this node's faults.
-    pub(crate) async fn watch_health(&self, site: Site) -> Infallible {
+    pub(crate) async fn watch_health(&self, site: Site) -> ! {
         let mut stored = Vec::new();
         loop {
             let changes = self.store().feed().read_from_now();

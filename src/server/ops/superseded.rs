@@ -2,7 +2,6 @@
 //! reported.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -256,7 +255,7 @@ impl<'a> LostWrites<'a> {
     }
 
     /// Keeps the reports of former members within their limit. Runs until it is dropped.
-    pub(crate) async fn run_eviction(self) -> Infallible {
+    pub(crate) async fn run_eviction(self) -> ! {
         loop {
             tokio::time::sleep(EVICT_EVERY).await;
             if self.ops.node.hub.is_some()

@@ -1,6 +1,5 @@
 //! Reports the health of the disk, and checks it regularly.
 
-use std::convert::Infallible;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -104,7 +103,7 @@ impl Maintenance {
             biased;
             () = stop.cancelled() => {}
             () = self.run_checks() => {}
-            never = self.run_probes() => match never {},
+            never = self.run_probes() => never,
         }
     }
 
@@ -125,7 +124,7 @@ impl Maintenance {
         }
     }
 
-    async fn run_probes(&self) -> Infallible {
+    async fn run_probes(&self) -> ! {
         let shared = &self.store.shared;
         loop {
             let has_failed = shared.disk().failed_probes > 0;

@@ -162,7 +162,6 @@ impl RecordCache {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use super::*;
 
@@ -171,7 +170,7 @@ mod tests {
         let recent = RecordCache::new(1 << 20, &Clock::system());
         let key = Key::parse("a").unwrap();
         let [old, new] = [b"old", b"new"].map(|text| Some(Bytes::from_static(text)));
-        let read_old = || Ok::<_, Infallible>(old.clone());
+        let read_old = || Ok::<_, !>(old.clone());
         assert_eq!(recent.get_or_read(&key, read_old), Ok(old.clone()));
         assert_eq!(recent.get(&key), old);
         // The commit starts just as a reader fetches the old record.

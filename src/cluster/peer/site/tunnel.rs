@@ -3,6 +3,7 @@
 //! Each tunnel has a QUIC endpoint of its own, so it leads nowhere but to the sites' listener.
 
 use std::io::{self, IoSliceMut};
+use std::mem::DropGuard;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -99,7 +100,7 @@ pub(super) fn endpoint(
         Arc::new(TunnelSocket { peer, outgoing, incoming: Mutex::new(incoming) }),
         Arc::new(quinn::TokioRuntime),
     )?;
-    let closing = CloseOnDrop(endpoint.clone());
+    let closing = DropGuard::new(endpoint.clone(), |it| it.close(GRACEFUL_CLOSE, b""));
     let limits = WebSocketConfig::default()
         .read_buffer_size(BUFFER_BYTES)
         .write_buffer_size(BUFFER_BYTES)
@@ -126,14 +127,6 @@ pub(super) fn endpoint(
         }
     };
     Ok((endpoint, carrying))
-}
-
-struct CloseOnDrop(quinn::Endpoint);
-
-impl Drop for CloseOnDrop {
-    fn drop(&mut self) {
-        self.0.close(GRACEFUL_CLOSE, b"");
-    }
 }
 
 /// What quinn sees instead of a UDP socket.

@@ -1,6 +1,6 @@
 //! A site's connection, from its hello until the hub closes it.
 
-use std::convert::Infallible;
+use std::mem::DropGuard;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -33,15 +33,6 @@ const STREAMS_MAX: usize = 10;
 
 type SiteLink = Arc<dyn Link<SitePeer>>;
 
-/// Closes a connection however its task ends.
-struct CloseOnDrop(SiteLink);
-
-impl Drop for CloseOnDrop {
-    fn drop(&mut self) {
-        self.0.close(Closed::Lost);
-    }
-}
-
 /// Unregisters a connection however its task ends.
 struct Registration<'a>(&'a Hub, Arc<SiteConnection>);
 
@@ -61,7 +52,7 @@ impl Drop for Registration<'_> {
 }
 
 pub(super) async fn run(hub: Hub, link: SiteLink) {
-    let _closing = CloseOnDrop(link.clone());
+    let _closing = DropGuard::new(link.clone(), |link| link.close(Closed::Lost));
     let Ok((site, changed_at)) = hub.directory().authenticate(link.peer().key) else { return };
     let greeting = CancellationToken::new();
     std::mem::replace(&mut hub.site_table().entry(&site).greeting, greeting.clone()).cancel();
@@ -104,7 +95,7 @@ async fn serve(
     stream: &mut Stream,
     hubs: &mut Vec<HubAddress>,
     changed_at: Timestamp,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     let SiteConnection { site, hello, push_queue, site_clock, .. } = &**connection;
     let me = &hub.0.node.me;
     let store = hub.store();
@@ -144,10 +135,7 @@ async fn serve(
     }
 }
 
-async fn accept_streams(
-    hub: &Hub,
-    connection: &Arc<SiteConnection>,
-) -> Result<Infallible, LinkError> {
+async fn accept_streams(hub: &Hub, connection: &Arc<SiteConnection>) -> Result<!, LinkError> {
     let mut streams = FuturesUnordered::new();
     loop {
         let (kind, stream) = tokio::select! {

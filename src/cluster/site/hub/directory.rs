@@ -12,7 +12,6 @@
 //! lose to a concurrent edit. A site's settings are the [`merge`] of its record and its editions.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -384,7 +383,7 @@ impl Hub {
     }
 
     /// Corrects the stored keys after concurrent changes.
-    pub(super) async fn run_write_back(&self) -> Infallible {
+    pub(super) async fn run_write_back(&self) -> ! {
         loop {
             self.clock().tick(TICK).await;
             if self.directory().unsettled.is_empty() || self.check_fit().is_err() {

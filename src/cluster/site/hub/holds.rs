@@ -6,7 +6,6 @@
 //! of, because a status can overtake them.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 
 use tokio::time::Instant;
 
@@ -19,7 +18,7 @@ use kvs_store::{Holds, StorageError, Store};
 type Deliveries = BTreeMap<SiteNumber, (Share, Timestamp)>;
 
 impl Hub {
-    pub(super) async fn run_hold_rounds(&self) -> Infallible {
+    pub(super) async fn run_hold_rounds(&self) -> ! {
         let maintenance = self.store().maintenance();
         let mut before = self.deliveries().await;
         let mut is_first = true;

@@ -29,7 +29,6 @@ mod status;
 mod status_record;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -319,7 +318,7 @@ impl Hub {
         }
     }
 
-    async fn run_feed_dispatch(&self, mut feed: FeedReader) -> Infallible {
+    async fn run_feed_dispatch(&self, mut feed: FeedReader) -> ! {
         let mut grouper = Grouper::default();
         loop {
             if let Ok(first) = feed.next().await {
@@ -384,7 +383,7 @@ impl Hub {
         is_change && self.0.node.settings.push
     }
 
-    async fn watch_connections(&self) -> Infallible {
+    async fn watch_connections(&self) -> ! {
         let mut members = self.0.node.members.clone();
         loop {
             self.clock().tick(TICK).await;
@@ -451,11 +450,11 @@ impl HubRunner {
         tokio::select! {
             biased;
             () = stop.cancelled() => {}
-            never = hub.run_feed_dispatch(feed) => match never {},
-            never = hub.watch_connections() => match never {},
-            never = hub.run_status_writer() => match never {},
-            never = hub.run_hold_rounds() => match never {},
-            never = hub.run_write_back() => match never {},
+            never = hub.run_feed_dispatch(feed) => never,
+            never = hub.watch_connections() => never,
+            never = hub.run_status_writer() => never,
+            never = hub.run_hold_rounds() => never,
+            never = hub.run_write_back() => never,
             () = hub.answer_hubs() => {}
             () = accept => {}
             () = note_denials => {}

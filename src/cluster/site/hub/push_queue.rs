@@ -5,7 +5,6 @@
 //! as a unit, which goes in one frame.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -234,7 +233,7 @@ impl PushQueue {
         site_clock: &Mutex<ClockReading>,
         hubs: &mut Vec<HubAddress>,
         revocations: ShortId,
-    ) -> Result<Infallible, LinkError> {
+    ) -> Result<!, LinkError> {
         let mut told = self.state.lock().system.clone();
         if revocations_tag(&told) != revocations {
             told = Arc::default();

@@ -4,7 +4,6 @@
 //! With a key for each hub, no two members write the same key. Readers combine the entries of all
 //! hubs.
 
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -408,7 +407,7 @@ impl Hub {
         });
     }
 
-    pub(super) async fn run_status_writer(&self) -> Infallible {
+    pub(super) async fn run_status_writer(&self) -> ! {
         loop {
             self.0.status_due.notified().await;
             tokio::time::sleep(WRITE_AFTER).await;

@@ -1,7 +1,6 @@
 //! The state that the streams of one connection share, and the monitoring of the hub.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -217,7 +216,7 @@ impl Connection {
     }
 
     /// Asks for heartbeats while nothing arrives, and fails when it is time to give up.
-    pub(super) async fn watch_liveness(&self) -> Result<Infallible, LinkError> {
+    pub(super) async fn watch_liveness(&self) -> Result<!, LinkError> {
         let Self { site, link, .. } = self;
         let mut has_stepped = false;
         loop {

@@ -1,7 +1,5 @@
 //! Sends the transactions that are too large for the ordered queue. Each is a unit of its own.
 
-use std::convert::Infallible;
-
 use super::connection::{Connection, Requests};
 use super::unit::{SentUnit, send_staged};
 use crate::lanes::Lane;
@@ -9,10 +7,7 @@ use crate::site::LinkError;
 use kvs_core::proto::site::Slot;
 
 /// Sends the transactions of one lane.
-pub(super) async fn run_sender(
-    connection: &Connection,
-    lane: Lane,
-) -> Result<Infallible, LinkError> {
+pub(super) async fn run_sender(connection: &Connection, lane: Lane) -> Result<!, LinkError> {
     let site = connection.site.store().site();
     let mut requests = Requests::new(connection);
     let slot = match lane {

@@ -24,7 +24,7 @@ mod searches;
 mod session;
 mod unit;
 
-use std::convert::Infallible;
+use std::mem::DropGuard;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -250,19 +250,13 @@ impl Site {
     /// Keeps asking for sessions on behalf of a client that waits for these writes. Only a session
     /// shows that the site has another node's write, or confirms one that was replaced before it left.
     /// `has_succeeded` is asked when the future is dropped.
-    pub async fn keep_syncing(&self, runs: &[Run], has_succeeded: impl Fn() -> bool) -> Infallible {
-        struct Waiting<'a, F: Fn() -> bool>(&'a Site, Token, F);
-
-        impl<F: Fn() -> bool> Drop for Waiting<'_, F> {
-            fn drop(&mut self) {
-                let has_succeeded = self.2();
-                self.0.state().demand.end_wait(&self.1, has_succeeded);
-            }
-        }
-
+    pub async fn keep_syncing(&self, runs: &[Run], has_succeeded: impl Fn() -> bool) -> ! {
         let token = token_of(runs);
         self.state().demand.begin_wait(&token);
-        let waiting = Waiting(self, token, has_succeeded);
+        let waiting = DropGuard::new(token, |token| {
+            let has_succeeded = has_succeeded();
+            self.state().demand.end_wait(&token, has_succeeded);
+        });
         loop {
             let progress = self.next_progress();
             // A new connection begins with a session anyway.
@@ -270,7 +264,7 @@ impl Site {
                 progress.await;
                 continue;
             }
-            let paid = self.state().demand.pay(&waiting.1, self.clock().instant());
+            let paid = self.state().demand.pay(&waiting, self.clock().instant());
             match paid {
                 Ok(()) => drop(self.sync().await),
                 Err(due) => sleep_until(due).await,
@@ -354,7 +348,7 @@ impl Site {
         }
     }
 
-    async fn run_dialer(&self) -> Infallible {
+    async fn run_dialer(&self) -> ! {
         let search = Search::new(self);
         let mut found = None;
         let mut downloads = Downloads::default();
@@ -363,7 +357,8 @@ impl Site {
             let Greeting { stream: mut message, welcome, uploaded, hello_at } = greeting;
             let connection =
                 Arc::new(Connection::new(self.clone(), link, welcome, uploaded, downloads));
-            let closing = CloseOnDrop(&connection);
+            // The runner may be dropped at any point.
+            let closing = DropGuard::new(&connection, |it| it.close());
             let leave = async {
                 let better = search.await_better_hub(&connection).await;
                 if !connection.work().pacer.is_silent() {
@@ -387,26 +382,17 @@ impl Site {
     }
 }
 
-/// Ends a connection, also when the runner is dropped.
-struct CloseOnDrop<'a>(&'a Connection);
-
-impl Drop for CloseOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.close();
-    }
-}
-
 async fn run_connection(
     connection: &Arc<Connection>,
     message: &mut Stream,
     hello_at: Instant,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     // The stream has to stay open for as long as the connection, or the hub would end that.
     let mut reporting = Box::pin(report_faults(connection)).fuse();
     let error = tokio::select! {
         biased;
         // If this fails, so does the rest, and that knows why.
-        Ok(never) = &mut reporting => match never {},
+        Ok(never) = &mut reporting => never,
         Err(error) = run_sync(connection, message, hello_at) => error,
     };
     if matches!(error, LinkError::Write(_)) {
@@ -417,7 +403,7 @@ async fn run_connection(
 }
 
 /// This has a stream of its own and needs no write, so it works whatever the disk does.
-async fn report_faults(connection: &Connection) -> Result<Infallible, LinkError> {
+async fn report_faults(connection: &Connection) -> Result<!, LinkError> {
     let mut faults = connection.site.0.faults.subscribe();
     let mut stream = connection.link.open(StreamKind::Session).await?;
     loop {
@@ -433,7 +419,7 @@ async fn run_sync(
     connection: &Arc<Connection>,
     message: &mut Stream,
     hello_at: Instant,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     connection.open(hello_at).await?;
     // The feed begins before the search for unsent writes, so none is missed by both.
     let feed = connection.site.store().feed().read_from_now();

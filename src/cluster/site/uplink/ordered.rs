@@ -5,7 +5,6 @@
 //! made again from the outbox for the next attempt.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
@@ -36,7 +35,7 @@ pub(super) fn is_ordered(key: &Key) -> bool {
 pub(super) async fn watch_writes(
     connection: &Connection,
     mut feed: FeedReader,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     if !connection.site.settings().push {
         return std::future::pending().await;
     }
@@ -71,7 +70,7 @@ impl Work {
     }
 }
 
-pub(super) async fn run_sender(connection: &Connection) -> Result<Infallible, LinkError> {
+pub(super) async fn run_sender(connection: &Connection) -> Result<!, LinkError> {
     let mut sender = Sender::new(connection);
     loop {
         sender.replace_queue();

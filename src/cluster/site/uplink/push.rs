@@ -2,7 +2,6 @@
 //! of large values has a stream of its own.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 
 use super::connection::{Connection, Requests, Work};
 use super::ordered::is_ordered;
@@ -49,10 +48,7 @@ impl Backlog {
 }
 
 /// Sends the current records of the keys in a queue.
-pub(super) async fn run_backlog(
-    connection: &Connection,
-    backlog: Backlog,
-) -> Result<Infallible, LinkError> {
+pub(super) async fn run_backlog(connection: &Connection, backlog: Backlog) -> Result<!, LinkError> {
     let mut pusher = Pusher::new(connection, backlog);
     let mut is_first = true;
     let mut frame_bytes = FIRST_FRAME_BYTES;

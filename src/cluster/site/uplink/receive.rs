@@ -1,7 +1,6 @@
 //! Receives the hub's pushes and notices, and fetches the large values that the site lacks.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 
 use super::connection::{Connection, Requests};
 use crate::lanes::Lane;
@@ -20,7 +19,7 @@ const FETCHES_MAX: usize = 16;
 pub(super) async fn receive_messages(
     connection: &Connection,
     stream: &mut Stream,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     let site = &connection.site;
     loop {
         let message = tokio::select! {
@@ -73,7 +72,7 @@ pub(super) async fn receive_messages(
 }
 
 /// Fetches the values of one lane.
-pub(super) async fn run_pull(connection: &Connection, lane: Lane) -> Result<Infallible, LinkError> {
+pub(super) async fn run_pull(connection: &Connection, lane: Lane) -> Result<!, LinkError> {
     let mut requests = Requests::new(connection);
     let mut asked = VecDeque::new();
     // Only the first value can have been begun on an earlier connection.

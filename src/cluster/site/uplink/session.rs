@@ -6,7 +6,6 @@
 //! that the hub lacks.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -45,7 +44,7 @@ const PARTS_MAX: usize = 64;
 /// The pause after a comparison that pushes have asked for, since more will follow under load.
 pub(super) const PAUSE: Duration = Duration::from_millis(200);
 
-pub(super) async fn run_anti_entropy(connection: &Connection) -> Result<Infallible, LinkError> {
+pub(super) async fn run_anti_entropy(connection: &Connection) -> Result<!, LinkError> {
     let mut rng = connection.site.clock().rng();
     let mut session = Session {
         connection,

@@ -4,7 +4,6 @@
 //! heartbeats contain only an id, so that even an idle client has a recent position. axum's `Sse`
 //! is not used because it would render each change again for every watcher.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -58,7 +57,7 @@ pub(in crate::http) async fn watch(
     let watch = Box::new(ops.watch(caller, options)?);
     let first = Bytes::from(format!("id: {}\n\nretry: {RETRY_MS}\n\n", watch.start));
     let events = stream::unfold(watch, async |mut watch| Some((watch.next().await?, watch)));
-    let messages = stream::iter([first]).chain(events).map(Ok::<_, Infallible>);
+    let messages = stream::iter([first]).chain(events).map(Ok::<_, !>);
     Ok(respond::ok(EVENT_STREAM, Body::from_stream(messages)))
 }
 

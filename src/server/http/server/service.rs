@@ -1,6 +1,5 @@
 //! Passes each request to the router, and decides whether the connection stays open afterwards.
 
-use std::convert::Infallible;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -60,7 +59,7 @@ impl ConnectionService {
     pub(super) async fn respond(
         &self,
         request: Request<Incoming>,
-    ) -> Result<Response<TrackedResponse>, Infallible> {
+    ) -> Result<Response<TrackedResponse>, !> {
         let TrackedStream { transport, conn } = &self.io;
         // Nothing has been read since the last response, so this request did not wait for it.
         let is_pipelined = conn.phase() != Phase::ReadingHead;

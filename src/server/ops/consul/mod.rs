@@ -23,7 +23,6 @@ mod verbs;
 
 use super::shared::access::RESERVED;
 pub use super::shared::access::is_reserved;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -81,7 +80,7 @@ impl<'a> Consul<'a> {
     }
 
     /// Ends the sessions that are not renewed, and frees their keys. Runs until it is dropped.
-    pub async fn run_session_expiry(self) -> Infallible {
+    pub async fn run_session_expiry(self) -> ! {
         if self.ops.is_site() {
             std::future::pending::<()>().await;
         }

@@ -4,7 +4,6 @@
 //! a fast clock end a lock early.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::Duration;
@@ -42,7 +41,7 @@ struct SessionTimer {
 }
 
 /// Ends the sessions that are not renewed, and deletes those that have ended.
-pub(super) async fn run_session_timers(ops: &Arc<Ops>) -> Infallible {
+pub(super) async fn run_session_timers(ops: &Arc<Ops>) -> ! {
     let node = Caller::node();
     let mut timers = Timers::new();
     let mut endings = FuturesUnordered::new();
@@ -120,7 +119,7 @@ async fn local_session(ops: &Ops, key: &Key) -> Result<Option<ConsulSessionInfo>
     Ok(entry.and_then(|entry| ConsulSessionInfo::of(key, &entry)))
 }
 
-pub(super) async fn run_sweeper(ops: &Arc<Ops>) -> Infallible {
+pub(super) async fn run_sweeper(ops: &Arc<Ops>) -> ! {
     let mut changes = ops.store().feed().changes(Scope::Below(sessions_prefix()));
     loop {
         // Every node sweeps. If they begin at different times, the first leaves nothing to do.

@@ -142,7 +142,7 @@ impl Ops {
         tokio::select! {
             biased;
             () = self.await_progress(|| self.has_seen(seen).then_some(())) => return self.recheck(caller),
-            never = sessions => match never {},
+            never = sessions => never,
             why = self.await_abort(caller) => return Err(why),
             () = tokio::time::sleep_until(until) => {}
         }

@@ -3,7 +3,6 @@
 mod writes;
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::mem::take;
 use std::time::Duration;
 
@@ -55,7 +54,7 @@ pub(super) async fn serve(
     hub: &Hub,
     connection: &SiteConnection,
     stream: Stream,
-) -> Result<Infallible, LinkError> {
+) -> Result<!, LinkError> {
     let mut responder = Responder {
         hub,
         connection,

@@ -4,7 +4,6 @@
 mod sketched;
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -152,7 +151,7 @@ impl Map {
 }
 
 impl Replica for Map {
-    type Error = Infallible;
+    type Error = !;
     fn root(&self) -> Sum {
         self.tree.root()
     }
@@ -165,15 +164,10 @@ impl Replica for Map {
     fn boundaries(&self, level: u8, from: &[u8], to: Option<&[u8]>, most: usize) -> usize {
         self.tree.boundaries(level, from, to, most)
     }
-    fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, Infallible> {
+    fn sum(&self, from: &[u8], to: Option<&[u8]>) -> Result<Sum, !> {
         self.tree.sum(from, to, &mut |from, to| Ok(self.naive(from, to)))
     }
-    fn subranges(
-        &self,
-        level: u8,
-        from: &[u8],
-        to: Option<&[u8]>,
-    ) -> Result<Vec<BlockSum>, Infallible> {
+    fn subranges(&self, level: u8, from: &[u8], to: Option<&[u8]>) -> Result<Vec<BlockSum>, !> {
         self.tree.subranges(level, from, to, &mut |from, to| Ok(self.naive(from, to)))
     }
     fn list(
@@ -181,7 +175,7 @@ impl Replica for Map {
         from: &[u8],
         to: Option<&[u8]>,
         visit: &mut dyn FnMut(ListedRecord<'_>) -> ControlFlow<()>,
-    ) -> Result<(), Infallible> {
+    ) -> Result<(), !> {
         for (key, element, bytes) in self.inside(from, to) {
             let id = element.short();
             let listed = ListedRecord { key: key.as_bytes(), id, bytes: *bytes };
@@ -191,10 +185,10 @@ impl Replica for Map {
         }
         Ok(())
     }
-    fn record(&self, key: &Key) -> Result<Option<Record>, Infallible> {
+    fn record(&self, key: &Key) -> Result<Option<Record>, !> {
         Ok(self.records.get(key).cloned())
     }
-    fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, Infallible> {
+    fn header_only(&self, key: &Key, bytes_min: u64) -> Result<Option<Header>, !> {
         let record = self.records.get(key).filter(|record| record.body.len() as u64 >= bytes_min);
         Ok(record.map(|record| record.header.clone()))
     }
