@@ -3,6 +3,8 @@
 //! Both are validated on construction. Keys sort bytewise, so each prefix covers one contiguous
 //! range.
 
+use super::internal;
+
 use std::fmt;
 use std::sync::Arc;
 
@@ -107,7 +109,7 @@ impl Key {
 
     /// Like [`Self::is_internal`], for the bytes of a key or a prefix.
     pub fn names_internal(path: &[u8]) -> bool {
-        matches!(path.strip_prefix(b".kvs"), Some([] | [b'/', ..]))
+        matches!(path.strip_prefix(internal::ROOT.as_bytes()), Some([] | [b'/', ..]))
     }
 
     /// Returns `strong/@NAME/` if the key is below that. The keys of such a group can be changed

@@ -7,6 +7,7 @@ pub mod ancestry;
 pub mod causality;
 pub mod condition;
 pub mod duration;
+pub mod internal;
 pub mod json;
 pub mod key;
 pub mod log;

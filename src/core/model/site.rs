@@ -9,6 +9,7 @@ use std::str::FromStr;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::internal::{ROOT, SITE_REPORTS};
 use super::{Header, Invalid, Key, NodeId, Prefix, Timestamp};
 
 /// Set in the actors of sites, and in no others. The next 23 bits are the site's number.
@@ -24,18 +25,11 @@ pub const PREFIXES_MAX: usize = 64;
 pub const HUBS_MAX: usize = 16;
 const HUB_BYTES_MAX: usize = 300;
 const PEER_PORT: u16 = 7947;
-/// The folder with the [`SiteRecord`] of each site.
-pub const SITES: &str = ".kvs/sites";
-/// The folder with the record of each site as each member last wrote it.
-pub const EDITIONS: &str = ".kvs/editions";
-/// The folder with the last record of each site that has lost to a concurrent change.
-pub const UNDONE: &str = ".kvs/undone";
-const LOST: &str = ".kvs/lost/";
-/// Has a site's statuses, inside its folder under [`LOST`]. Hubs of every release replicate that
+/// Has a site's statuses, inside its folder under [`SITE_REPORTS`]. Hubs of every release replicate that
 /// folder with this site alone. The name sorts before those of the reports.
 const FOLLOWERS: &str = ".followers";
 /// No scope covers these.
-const WITHHELD: [&str; 2] = [".kvs", "strong/.consul"];
+const WITHHELD: [&str; 2] = [ROOT, "strong/.consul"];
 /// Greater than every key, because UTF-8 has no such byte.
 const END: &[u8] = &[0xFF];
 
@@ -80,7 +74,8 @@ impl SiteNumber {
 
     /// The site whose [private folder](Self::lost_prefix) has `key`, and the key's name in it.
     fn of_private(key: &Key) -> Option<(Self, &str)> {
-        let (number, name) = key.as_str().strip_prefix(LOST)?.split_once('/')?;
+        let (number, name) =
+            key.as_str().strip_prefix(SITE_REPORTS)?.strip_prefix('/')?.split_once('/')?;
         Some((number.parse().ok()?, name))
     }
 
@@ -121,7 +116,8 @@ impl SiteNumber {
 
     /// This site's private folder, with its reports of lost writes and its [`Self::status_folder`].
     pub fn lost_prefix(self) -> Prefix {
-        Prefix::parse(&format!("{LOST}{self}")).unwrap_or_else(|_| unreachable!("it is valid"))
+        Prefix::parse(&format!("{SITE_REPORTS}/{self}"))
+            .unwrap_or_else(|_| unreachable!("it is valid"))
     }
 
     /// The keys of this site's reports of lost writes.
@@ -131,7 +127,7 @@ impl SiteNumber {
 
     /// Where this site's followers store their statuses, each under the prefix that it follows.
     pub fn status_folder(self) -> Prefix {
-        let folder = format!("{LOST}{self}/{FOLLOWERS}");
+        let folder = format!("{SITE_REPORTS}/{self}/{FOLLOWERS}");
         Prefix::parse(&folder).unwrap_or_else(|_| unreachable!("it is valid"))
     }
 }

@@ -16,6 +16,7 @@ use crate::format::{NewValue, Stored, checked_key};
 use crate::shared::{Caching, Shared};
 use crate::types::{Change, Entry, WriteError};
 use crate::write::append::IDLE_MAX;
+use kvs_core::model::internal::CURSORS;
 use kvs_core::model::log::{Cursor, EntryId, Gap, Notice, Place};
 use kvs_core::model::{Content, ContentType, Key, Prefix};
 use kvs_core::proto::context::Run;
@@ -237,7 +238,7 @@ fn end_of(start: &str) -> Vec<u8> {
 
 /// How the keys of a writer's cursors begin.
 fn cursors_of(writer: &str) -> String {
-    format!(".kvs/cursors/{:.32}.", blake3::hash(writer.as_bytes()).to_hex().as_str())
+    format!("{CURSORS}/{:.32}.", blake3::hash(writer.as_bytes()).to_hex().as_str())
 }
 
 fn has_entry(shared: &Shared, from: &[u8], before: &Key) -> Result<bool, StorageError> {

@@ -15,12 +15,13 @@ use uuid::Uuid;
 
 use crate::api::Store;
 use crate::engine::StorageError;
-use crate::format::lost::{MEMBER_REPORTS, Reporter, decode_record, is_member_report, parse_key};
+use crate::format::lost::{Reporter, decode_record, is_member_report, parse_key};
 use crate::format::records::visit_headers;
 use crate::format::reports::FAMILY;
 use crate::format::{MemberReport, StoredReport, log};
 use crate::state::own_reports::LARGE_BYTES_MIN;
 use crate::types::{Base, CURRENT_BYTES_MAX, FeedPosition, Superseded};
+use kvs_core::model::internal::{MEMBER_REPORTS, SITE_REPORTS};
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::site::{KeyRange, SiteNumber, below, only};
 use kvs_core::model::{Key, NodeId, Timestamp};
@@ -148,7 +149,7 @@ impl SharedReports {
     /// # Errors
     /// Fails on a storage error or damaged data.
     pub fn update_sites(&mut self, store: &Store) -> Result<(), StorageError> {
-        let all = below(".kvs/lost");
+        let all = below(SITE_REPORTS);
         // Each sum is taken before its records are read, so the next call sees any later change.
         let sum = store.sessions().sum(&all.start, Some(&all.end))?;
         if sum == self.sum {

@@ -28,6 +28,7 @@ use crate::state::{
 };
 use crate::types::{Causal, Change, WriteError};
 pub(crate) use clocks::Stamp;
+use kvs_core::model::internal::RESTORED;
 use kvs_core::model::{Header, Key, Timestamp, Version};
 use kvs_core::proto::context::CausalContext;
 use kvs_core::proto::merkle::Delta;
@@ -241,7 +242,7 @@ impl<'a> WriteBatch<'a> {
 
     /// Copies the time of the cluster's restore, if this batch stores its record.
     fn note_restore(&mut self) {
-        let found = self.pending.records.iter().find(|(key, _)| key.as_str() == restored::KEY);
+        let found = self.pending.records.iter().find(|(key, _)| key.as_str() == RESTORED);
         let found = found.and_then(|(key, slot)| Some((key.clone(), slot.now.clone()?)));
         let Some((key, stored)) = found else { return };
         match self.value(&key, &stored).map(|value| restored::parse(&value)) {

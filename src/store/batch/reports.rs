@@ -7,8 +7,8 @@ use crate::format::{Cause, Stored, StoredReport};
 use crate::shared::Shared;
 use crate::types::{Base, Causal};
 use kvs_core::model::causality::Causality;
+use kvs_core::model::internal::{SITES, UNDONE};
 use kvs_core::model::log::EntryId;
-use kvs_core::model::site::{SITES, UNDONE};
 use kvs_core::model::{Header, Key, SiteNumber};
 
 impl WriteBatch<'_> {

@@ -14,11 +14,9 @@ use uuid::Uuid;
 
 use super::stored::matches_content;
 use crate::types::{Base, Causal, Entry, Superseded};
+use kvs_core::model::internal::MEMBER_REPORTS;
 use kvs_core::model::{Header, Key, NodeId, Record, SiteNumber, Timestamp};
 use kvs_core::proto::wire;
-
-/// The folder of the members' reports, which is in no site's share.
-pub(crate) const MEMBER_REPORTS: &str = ".kvs/reports";
 
 /// A report with its lost value.
 ///

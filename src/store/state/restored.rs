@@ -8,10 +8,9 @@ use crate::format::records::read_value;
 use crate::format::{Stored, checked_key, meta};
 use crate::state::Identity;
 use kvs_core::model::Timestamp;
+use kvs_core::model::internal::RESTORED;
 
-/// The record, whose value is the time in RFC 3339.
-pub(crate) const KEY: &str = ".kvs/restored";
-
+/// Reads the record's value.
 pub(crate) fn parse(value: &[u8]) -> Option<Timestamp> {
     Timestamp::from_rfc3339(str::from_utf8(value).ok()?)
 }
@@ -30,7 +29,7 @@ pub(super) fn load(engine: &dyn Engine) -> Result<Option<Timestamp>, StorageErro
 }
 
 fn read_record(engine: &dyn Engine) -> Result<Option<Timestamp>, StorageError> {
-    let Some(raw) = engine.get(Family::Records, KEY.as_bytes())? else { return Ok(None) };
-    let stored = Stored::decode_for(KEY.as_bytes(), &raw)?;
-    Ok(parse(&read_value(engine, &checked_key(KEY.as_bytes())?, &stored)?))
+    let Some(raw) = engine.get(Family::Records, RESTORED.as_bytes())? else { return Ok(None) };
+    let stored = Stored::decode_for(RESTORED.as_bytes(), &raw)?;
+    Ok(parse(&read_value(engine, &checked_key(RESTORED.as_bytes())?, &stored)?))
 }

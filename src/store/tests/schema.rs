@@ -47,7 +47,7 @@ fn the_schema_of_rows_is_pinned() {
         .value("name of a subject", crate::format::subjects::name(&Key::parse("a").unwrap()))
         .value(
             "names of a restore",
-            [crate::state::restored::KEY, crate::format::meta::RESTORED_AT],
+            [kvs_core::model::internal::RESTORED, crate::format::meta::RESTORED_AT],
         )
         .value(
             "key of a closed site",

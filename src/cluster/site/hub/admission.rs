@@ -1,10 +1,6 @@
 //! Decides whether to serve a site whose join string is valid.
 //!
-//! | key | meaning |
-//! |---|---|
-//! | `.kvs/started/KEY/TIME` | the join string of this public key has started this data directory; the value says whether that follows a lost one |
-//! | `.kvs/closed/NUMBER` | the site came from a backup, and no operator has admitted it since |
-//!
+//! It goes by the [internal records](kvs_core::model::internal) under `started` and `closed`.
 //! Neither is a part of the site's record. A change of that record would date it anew, and the hub
 //! could then no longer tell that the site has newer terms.
 
@@ -16,6 +12,7 @@ use super::directory::key_in;
 use super::{Hub, SiteError};
 use crate::peer::Stream;
 use crate::site::{LinkError, receive, send};
+use kvs_core::model::internal::STARTED;
 use kvs_core::model::site::below;
 use kvs_core::model::{Header, Key, SiteKey, SiteRecord, Timestamp};
 use kvs_core::proto::site::{CloseReason, DataDirectory, HubMessage};
@@ -25,7 +22,7 @@ use kvs_store::{StorageError, Store, WriteError};
 const FOLLOWS_LOSS: Bytes = Bytes::from_static(b"follows a loss");
 
 fn started_folder(key: SiteKey) -> String {
-    format!(".kvs/started/{key}")
+    format!("{STARTED}/{key}")
 }
 
 fn started_key(key: SiteKey, created_at: Timestamp) -> Key {

@@ -1,12 +1,4 @@
-//! The sites of the cluster, which are stored as ordinary records.
-//!
-//! | key | value |
-//! |---|---|
-//! | `.kvs/sites/NAME` | the [`SiteRecord`], in JSON |
-//! | `.kvs/editions/NAME/NUMBER.MEMBER` | that record, as this member last wrote it |
-//! | `.kvs/undone/NAME` | a record that has lost to a concurrent change, until the next change |
-//! | `.kvs/removed/NUMBER` | the name of a site that was removed |
-//! | `.kvs/retired/KEY` | `NAME/NUMBER` of the site that had this public key |
+//! The sites of the cluster, which are stored as [internal records](kvs_core::model::internal).
 //!
 //! The records under `removed` and `retired` are never deleted or replaced, so a removal cannot
 //! lose to a concurrent edit. A site's settings are the [`merge`] of its record and its editions.
@@ -19,7 +11,8 @@ use bytes::Bytes;
 use super::editions::{DatedSite, Edition, merge};
 use super::status_record::Status;
 use super::{Hub, TICK};
-use kvs_core::model::site::{EDITIONS, HUBS_MAX, SITES, UNDONE, below, share_local_keys};
+use kvs_core::model::internal::{EDITIONS, REMOVED, RETIRED, SITES, UNDONE};
+use kvs_core::model::site::{HUBS_MAX, below, share_local_keys};
 use kvs_core::model::{
     Content, HubAddress, Key, Member, NodeId, Prefix, Record, SiteKey, SiteNumber, SiteRecord,
     SiteScope, Timestamp,
@@ -27,8 +20,6 @@ use kvs_core::model::{
 use kvs_core::proto::site::CloseReason;
 use kvs_store::{StorageError, Store, WriteError};
 
-const REMOVED: &str = ".kvs/removed";
-const RETIRED: &str = ".kvs/retired";
 const SITES_MAX: usize = 10_000;
 /// The most statuses of followers that are deleted with their site.
 const STATUSES_MAX: usize = 1000;

@@ -13,6 +13,7 @@ use super::site_table::SiteConnection;
 use super::status_record::{Presence, Status};
 use super::{Hub, SiteError};
 use crate::site::idle_timeout;
+use kvs_core::model::internal::STATUS;
 use kvs_core::model::site::below;
 use kvs_core::model::{Key, Member, SiteNumber, SiteRecord, Timestamp};
 use kvs_core::proto::site::{CloseReason, Hello, SiteFault};
@@ -84,7 +85,7 @@ pub struct SiteView {
 }
 
 fn status_folder(site: SiteNumber) -> String {
-    format!(".kvs/status/{site}")
+    format!("{STATUS}/{site}")
 }
 
 impl Hub {

@@ -15,16 +15,16 @@ use crate::engine::{Engine, OpenError, StorageError};
 use crate::format::records::visit_headers;
 use crate::format::{CommitMarker, checked_key};
 use crate::shared::Shared;
-use crate::state::restored;
 use crate::types::Settings;
-use kvs_core::model::site::{EDITIONS, SITES, UNDONE, below};
+use kvs_core::model::internal::{CLOSED, EDITIONS, RESTORED, SITES, UNDONE};
+use kvs_core::model::site::below;
 use kvs_core::model::{Key, SiteNumber, SiteRecord, Timestamp};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::telemetry::Metrics;
 
 /// The key that has a value for as long as this site is waiting to be admitted.
 pub fn closed_key(site: SiteNumber) -> Key {
-    Key::parse(&format!(".kvs/closed/{site}")).unwrap_or_else(|_| unreachable!("it is valid"))
+    Key::parse(&format!("{CLOSED}/{site}")).unwrap_or_else(|_| unreachable!("it is valid"))
 }
 
 impl Store {
@@ -45,7 +45,7 @@ pub(super) fn close(engine: Arc<dyn Engine>, clock: &Clock) -> Result<(), OpenEr
     for site in sites {
         batch.put_internal(&closed_key(site), Some(Bytes::new()));
     }
-    batch.put_internal(&checked_key(restored::KEY.as_bytes())?, Some(clock.now().rfc3339().into()));
+    batch.put_internal(&checked_key(RESTORED.as_bytes())?, Some(clock.now().rfc3339().into()));
     batch.overlay.changes.must_sync = true;
     match batch.commit() {
         Ok(_) => Ok(()),
