@@ -12,9 +12,9 @@ const WAITING_MAX: usize = 64;
 
 /// Cheap to clone.
 #[derive(Clone)]
-pub struct HubLinks(Arc<Shared>);
+pub struct HubLinks(Arc<HubLinksShared>);
 
-struct Shared {
+struct HubLinksShared {
     live: Mutex<Vec<Weak<dyn Link>>>,
     opened: mpsc::Sender<Stream>,
     waiting: tokio::sync::Mutex<mpsc::Receiver<Stream>>,
@@ -23,7 +23,7 @@ struct Shared {
 impl Default for HubLinks {
     fn default() -> Self {
         let (opened, waiting) = mpsc::channel(WAITING_MAX);
-        Self(Arc::new(Shared { live: Mutex::default(), opened, waiting: waiting.into() }))
+        Self(Arc::new(HubLinksShared { live: Mutex::default(), opened, waiting: waiting.into() }))
     }
 }
 

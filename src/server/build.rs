@@ -1,4 +1,4 @@
-//! Embeds the git commit in the version string, as in `0.5.0+a1b2c3d4e5f6`.
+//! Embeds the git commit in the version string, as in `0.6.0+a1b2c3d4e5f6`.
 //!
 //! A new commit triggers a rebuild only in optimised profiles. The script must also succeed outside
 //! a git checkout.

@@ -367,8 +367,7 @@ fn parse_event(text: &str) -> Option<Event> {
 }
 
 fn tls_config(roots: Option<&[CertificateDer<'static>]>) -> Result<ClientConfig, rustls::Error> {
-    #[expect(deprecated, reason = "a node offers no post-quantum key exchange either")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder =
         ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let Some(roots) = roots else {

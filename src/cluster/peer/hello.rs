@@ -154,7 +154,7 @@ mod tests {
             gossip: "127.0.0.1:7946".parse().unwrap(),
             peer: "127.0.0.1:7947".parse().unwrap(),
             http: "[::1]:8080".parse().unwrap(),
-            software: "0.5.0".into(),
+            software: "0.6.0".into(),
         }
     }
 
@@ -168,7 +168,7 @@ mod tests {
         golden.push(1);
         golden.extend(1_u128.to_be_bytes());
         golden.extend([251, 0x90, 0x1f, 5]);
-        golden.extend(b"0.5.0");
+        golden.extend(b"0.6.0");
         assert_eq!(encode_member(&member()).unwrap(), golden);
         assert_eq!(decode_member(&golden).unwrap(), member());
     }

@@ -18,9 +18,8 @@ use kvs_core::model::member::{RENEW_BEFORE, REPLACE_CA_ADVICE, REPLACE_CA_BEFORE
 use kvs_core::model::{Timestamp, pem};
 
 /// The crypto provider used for all TLS connections.
-#[expect(deprecated, reason = "aws-lc would add a C build, and post-quantum keys slow a poor link")]
 pub fn provider() -> Arc<CryptoProvider> {
-    Arc::new(rustls::crypto::ring::default_provider())
+    Arc::new(rustls::crypto::aws_lc_rs::default_provider())
 }
 
 /// Paths to a certificate chain and its private key.

@@ -2,7 +2,7 @@
 //!
 //! Certificates use ECDSA P-256, list the node name as a subject alternative name, and work for
 //! both HTTPS and peer connections. `files` loads them and [`renewal`] reloads them when they
-//! change. Private keys get their entropy from ring rather than from [`Clock`].
+//! change. Private keys get their entropy from aws-lc-rs rather than from [`Clock`].
 
 pub mod files;
 pub mod renewal;

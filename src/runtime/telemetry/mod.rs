@@ -7,6 +7,7 @@ mod stats;
 
 use std::sync::Arc;
 
+use prometheus_client::encoding::prometheus_text;
 use prometheus_client::encoding::text::{encode, encode_registry};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -190,7 +191,11 @@ impl Metrics {
 
     /// Encodes all metrics in the Prometheus 0.0.4 text format.
     pub fn encode_prometheus(&self, stats: &NodeStats) -> String {
-        to_prometheus(&self.encode_open_metrics(stats))
+        let mut text = String::new();
+        // Writing to a `String` cannot fail.
+        let _ = prometheus_text::encode(&mut text, &self.registry);
+        let _ = prometheus_text::encode(&mut text, &stats.registry());
+        text
     }
 
     /// Encodes all metrics as OpenMetrics 1.0.
@@ -203,42 +208,9 @@ impl Metrics {
     }
 }
 
-/// Converts OpenMetrics to the older Prometheus format, which includes `_total` in a counter's
-/// `HELP` and `TYPE` lines.
-fn to_prometheus(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
-    let mut help = None;
-    for line in text.lines() {
-        if let Some(rest) = line.strip_prefix("# HELP ") {
-            help = rest.split_once(' ');
-        } else if let Some((name, kind)) =
-            line.strip_prefix("# TYPE ").and_then(|l| l.split_once(' '))
-        {
-            let end = if kind == "counter" { "_total" } else { "" };
-            if let Some((_, said)) = help.take() {
-                plain += &["# HELP ", name, end, " ", said, "\n"].concat();
-            }
-            plain += &["# TYPE ", name, end, " ", kind, "\n"].concat();
-        } else if line != "# EOF" {
-            plain += line;
-            plain.push('\n');
-        }
-    }
-    plain
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn counters_are_described_under_the_name_of_their_values() {
-        let open = "# HELP a Some a.\n# TYPE a counter\na_total{b=\"c\"} 1\n# HELP d D.\n\
-                    # TYPE d gauge\nd 2\n# EOF\n";
-        let plain = "# HELP a_total Some a.\n# TYPE a_total counter\na_total{b=\"c\"} 1\n\
-                     # HELP d D.\n# TYPE d gauge\nd 2\n";
-        assert_eq!(to_prometheus(open), plain);
-    }
 
     #[test]
     fn unreplicated_writes_are_shown_only_while_they_are_known() {

@@ -3,14 +3,16 @@
 //! A site presents a bare Ed25519 public key (RFC 7250), which cannot expire. A hub presents its
 //! certificate together with the CA, of which the site knows only a hash.
 
+use rustls::crypto::aws_lc_rs::kx_group;
+
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use aws_lc_rs::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use quinn::{ConnectionId, TransportConfig, ValidationTokenConfig};
-use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 use rustls::client::AlwaysResolvesClientRawPublicKeys;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{verify_tls12_signature, verify_tls13_signature};
+use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
@@ -121,12 +123,19 @@ pub(super) fn hub_config(material: &Material, clock: &Clock) -> Result<quinn::Se
     Ok(server)
 }
 
+/// A post-quantum key exchange would add 2 kB to each handshake, and a site may pay for every byte.
+fn site_provider() -> Arc<CryptoProvider> {
+    // A proxy in front of a tunnel may insist on one of the NIST curves.
+    let kx_groups = vec![kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1];
+    Arc::new(CryptoProvider { kx_groups, ..CryptoProvider::clone(&provider()) })
+}
+
 pub(super) fn site_config(
     signer: Arc<CertifiedKey>,
     authorities: &[CaHash],
     clock: &Clock,
 ) -> Result<quinn::ClientConfig, Error> {
-    let mut client = ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+    let mut client = ClientConfig::builder_with_details(site_provider(), Arc::new(clock.clone()))
         .with_protocol_versions(&[&TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(TrustedServer::Member(authorities.to_vec())))
@@ -142,7 +151,7 @@ pub(super) fn site_config(
 
 /// Configures the TLS around a tunnel.
 pub(super) fn tunnel_tls_config(clock: &Clock) -> Result<ClientConfig, Error> {
-    Ok(ClientConfig::builder_with_details(provider(), Arc::new(clock.clone()))
+    Ok(ClientConfig::builder_with_details(site_provider(), Arc::new(clock.clone()))
         .with_safe_default_protocol_versions()?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(TrustedServer::Anyone))

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair as _, Signature};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
-use ring::rand::SystemRandom;
-use ring::signature::{Ed25519KeyPair, KeyPair as _, Signature};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -164,10 +164,10 @@ impl SigningKey {
     ///
     /// # Errors
     /// Fails if the system's random number generator fails.
-    pub fn generate() -> Result<(String, String), ring::error::Unspecified> {
-        let seed: [u8; SEED_BYTES] = ring::rand::generate(&SystemRandom::new())?.expose();
-        let pair =
-            Ed25519KeyPair::from_seed_unchecked(&seed).map_err(|_| ring::error::Unspecified)?;
+    pub fn generate() -> Result<(String, String), aws_lc_rs::error::Unspecified> {
+        let seed: [u8; SEED_BYTES] = aws_lc_rs::rand::generate(&SystemRandom::new())?.expose();
+        let pair = Ed25519KeyPair::from_seed_unchecked(&seed)
+            .map_err(|_| aws_lc_rs::error::Unspecified)?;
         let private = pem::encode("PRIVATE KEY", [PKCS8.as_slice(), &seed].concat());
         let public =
             pem::encode("PUBLIC KEY", [SPKI.as_slice(), pair.public_key().as_ref()].concat());
@@ -197,7 +197,7 @@ fn first_block(text: &str, label: &str) -> Option<Vec<u8>> {
 fn thumbprint(public: &[u8; PUBLIC_BYTES]) -> String {
     let x = BASE64_URL_SAFE_NO_PAD.encode(public);
     let jwk = format!(r#"{{"crv":"Ed25519","kty":"OKP","x":"{x}"}}"#);
-    let hash = ring::digest::digest(&ring::digest::SHA256, jwk.as_bytes());
+    let hash = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, jwk.as_bytes());
     BASE64_URL_SAFE_NO_PAD.encode(hash)
 }
 
