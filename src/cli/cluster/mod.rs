@@ -8,5 +8,6 @@ pub(crate) mod inventory;
 pub(crate) mod manage;
 pub(crate) mod quorum;
 pub(crate) mod site;
+pub(crate) mod status;
 pub(crate) mod ui;
 pub(crate) mod wait;

@@ -28,6 +28,7 @@ use crate::data::import::source::is_site;
 use crate::error::{CliError, Result};
 use crate::output::envelope::EnvelopeExt as _;
 use kvs_client::api::Envelope;
+use kvs_client::api::code::Code;
 use kvs_client::api::manifest::{MANIFEST_HEAD, ManifestHead, short_hash};
 use kvs_client::api::rollout::Rollout;
 use kvs_core::model::{Key, Prefix};
@@ -66,7 +67,7 @@ struct StoredHead {
 async fn read_head(client: &Client, prefix: &Prefix) -> Result<Option<StoredHead>> {
     let path = key_path("kv", &key_of(prefix, MANIFEST_HEAD)?) + "?format=envelope";
     let body = match client.get(&path).await {
-        Err(error) if error.code() == "key_not_found" => return Ok(None),
+        Err(error) if error.is(Code::KeyNotFound) => return Ok(None),
         read => read?,
     };
     let found: Envelope<'_> = client.parse(&body)?;
@@ -78,7 +79,7 @@ async fn read_head(client: &Client, prefix: &Prefix) -> Result<Option<StoredHead
 /// Returns `None` if the key no longer has the value with this hash.
 async fn read_file(client: &Client, key: &Key, hash: &str) -> Result<Option<Vec<u8>>> {
     match client.get(&key_path("kv", key)).await {
-        Err(error) if error.code() == "key_not_found" => Ok(None),
+        Err(error) if error.is(Code::KeyNotFound) => Ok(None),
         read => Ok(Some(read?).filter(|bytes| hash_of(bytes) == hash)),
     }
 }

@@ -11,6 +11,7 @@ use super::failure;
 use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
 use crate::error::Result;
 use crate::output::envelope::EnvelopeExt as _;
+use kvs_client::api::code::Code;
 use kvs_client::api::manifest::{FollowerReport, NOTE_BYTES_MAX, report_key};
 use kvs_client::api::{Cluster, Envelope};
 use kvs_core::model::{ContentType, Key, NodeId, Prefix, SiteNumber};
@@ -74,7 +75,7 @@ impl<'a> Reporter<'a> {
                 (bytes == text.as_bytes() || is_another_failure(bytes, report))
                     && origin.is_none_or(|it| it == found.origin)
             }
-            Err(error) => error.code() == "forbidden" && self.sent.get(key) == Some(&text),
+            Err(error) => error.is(Code::Forbidden) && self.sent.get(key) == Some(&text),
         };
         if !is_stored {
             let request = NodeRequest::write(Method::PUT, &path)

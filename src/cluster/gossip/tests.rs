@@ -49,7 +49,7 @@ pub(super) fn member(id: u128, address: SocketAddr) -> Member {
         gossip: address,
         peer: address,
         http: address,
-        software: "0.5.0".into(),
+        software: "0.6.0".into(),
     }
 }
 

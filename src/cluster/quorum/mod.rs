@@ -1,6 +1,7 @@
 //! Reads and writes of the strong keys, which a majority of the voters decides.
 //! [`proto::quorum`](kvs_core::proto::quorum) explains the protocol.
 //!
+//! - `decide` takes one request to the node that decides it. `peers` has the connected nodes.
 //! - `queue` gathers a voter's requests for each register into batches.
 //! - `round` takes the batches of one register to a decision.
 //! - `channel` carries requests to the voters, and theirs to this node's store.
@@ -9,59 +10,58 @@
 //! - `list` reads the keys under a prefix, mostly from this node's replica.
 //! - `catch_up` fetches the large states that this voter has missed.
 //! - `route` chooses where a request is decided, from what `health` knows of the voters.
-//! - `voters` founds the quorum, changes its configuration and keeps this node's vote in order.
+//! - `voters` founds the quorum and changes its configuration, which `status` describes.
+//! - `upkeep` keeps this node's vote in order.
 //! - `divergence` reports a copy of a voter to every member.
 
 mod catch_up;
 mod channel;
+mod decide;
 mod divergence;
 mod forward;
 mod health;
 mod list;
 mod messages;
+mod peers;
 mod queue;
 mod relay;
 mod round;
 mod route;
+mod status;
 #[cfg(test)]
 mod tests;
+mod upkeep;
 mod voters;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use tokio::sync::{OnceCell, Semaphore, mpsc, oneshot, watch};
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::sync::{OnceCell, Semaphore, mpsc, watch};
+use tokio::time::Instant;
 
-use crate::peer::Link;
-use catch_up::{SENDING_BYTES_MAX, Staging, WantedRegisters};
+use catch_up::{Staging, WantedRegisters};
 use channel::Channel;
 pub use channel::ChannelError;
 use forward::PendingRpcs;
-use kvs_core::model::{Key, Member, NodeId, Receipt, Record, Timestamp};
-use kvs_core::proto::quorum::{
-    Register, RequestKind, Voter, VoterConfig, VoterReply, VoterRequest, is_chosen,
-};
+use kvs_core::model::{Key, Member, NodeId, Receipt, Timestamp};
+use kvs_core::proto::quorum::Register;
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::audit::Author;
 use kvs_store::{
-    Answer, Entry, NotReady, QuorumView, Selection, Store, StrongBatch, StrongRequest, Task, Txn,
-    TxnDone, Verdict, Write, WriteError,
+    Entry, NotReady, Selection, Store, StrongRequest, Task, Txn, TxnDone, Verdict, Write,
+    WriteError,
 };
 use list::Unseen;
 pub use list::{ListPage, Pages};
-use messages::{Rpc, RpcReply, VoterHealth, WriteId};
+use messages::{VoterHealth, WriteId};
 pub use queue::QuorumRunner;
 use queue::RoundInput;
 use relay::Outcomes;
-use round::{Answers, ForwardedBatch, OwnRequest};
 
 /// How many registers one request works on at a time.
 const REGISTERS_AT_ONCE: usize = 128;
@@ -133,6 +133,13 @@ struct QuorumShared {
     is_stopping: AtomicBool,
 }
 
+/// The quorum's part of one connection.
+#[derive(Clone)]
+pub struct QuorumLink {
+    shared: Arc<QuorumShared>,
+    peer: Arc<Peer>,
+}
+
 /// A node that this one is connected to.
 struct Peer {
     channel: Channel,
@@ -148,54 +155,6 @@ struct Peer {
     unseen: Mutex<Unseen>,
     /// The relayed writes whose replies the peer need not keep any longer.
     answered: Mutex<Vec<WriteId>>,
-}
-
-/// Lists a peer for as long as its connection is in use.
-struct PeerGuard(QuorumLink);
-
-impl Drop for PeerGuard {
-    fn drop(&mut self) {
-        let QuorumLink { shared, peer } = &self.0;
-        shared.peers.lock().retain(|other| !Arc::ptr_eq(other, peer));
-        peer.rpcs.close();
-    }
-}
-
-/// The quorum's part of one connection.
-#[derive(Clone)]
-pub struct QuorumLink {
-    shared: Arc<QuorumShared>,
-    peer: Arc<Peer>,
-}
-
-impl QuorumLink {
-    /// Notes whether a heartbeat has gone unanswered. A silent peer is no route to a majority.
-    pub fn set_silent(&self, is_silent: bool) {
-        self.peer.is_silent.store(is_silent, Relaxed);
-    }
-
-    /// Runs `exchange`, which takes data from the peer, for as long as the peer is not known to belong
-    /// to another quorum. Each would replace the other's strong keys in the replicas.
-    ///
-    /// # Errors
-    /// Returns the explanation for an operator.
-    pub async fn unless_foreign<T>(&self, exchange: impl Future<Output = T>) -> Result<T, String> {
-        let store = &self.shared.store;
-        let mut told = self.peer.channel.view.subscribe();
-        if store.votes().view().config.exists() {
-            // Its configuration is on the way. This handle keeps the sender alive.
-            let _ = told.wait_for(Option::is_some).await;
-        }
-        let is_foreign = |theirs: &Option<QuorumView>| {
-            theirs.as_ref().is_some_and(|it| it.config.is_foreign_to(&store.votes().view().config))
-        };
-        let foreign = async { drop(told.wait_for(is_foreign).await) };
-        tokio::select! {
-            biased;
-            () = foreign => Err(self.shared.explain_foreign(&self.peer.channel)),
-            done = exchange => Ok(done),
-        }
-    }
 }
 
 impl Quorum {
@@ -235,40 +194,6 @@ impl Quorum {
             is_stopping: false.into(),
         });
         (Self(shared.clone()), QuorumRunner { shared, queued })
-    }
-
-    /// Starts to use a connection. It is in use until the returned future is dropped.
-    pub fn connect(&self, link: Arc<dyn Link>) -> (QuorumLink, impl Future<Output = !> + use<>) {
-        let (channel, backlog) = Channel::new(&*link);
-        let (rpcs, outbox) = PendingRpcs::new();
-        let peer = Peer {
-            channel,
-            rpcs,
-            started_at: link.peer().started_at,
-            is_silent: false.into(),
-            health: VoterHealth::ASSUMED.into(),
-            wanted: WantedRegisters::default(),
-            sending: Semaphore::new(SENDING_BYTES_MAX as usize),
-            unseen: Mutex::default(),
-            answered: Mutex::default(),
-        };
-        let handle = QuorumLink { shared: self.0.clone(), peer: Arc::new(peer) };
-        self.0.peers.lock().push(handle.peer.clone());
-        // The guard is made outside the future, which may be dropped before it is ever polled.
-        let guard = PeerGuard(handle.clone());
-        let run = async move {
-            let guard = guard;
-            let QuorumLink { shared, peer } = &guard.0;
-            tokio::select! {
-                biased;
-                never = shared.run_request_sender(&*link, peer, backlog) => never,
-                never = shared.run_rpc_sender(&*link, peer, outbox) => never,
-                never = shared.run_health_sender(peer) => never,
-                never = shared.run_divergence_sender(peer) => never,
-                never = shared.run_catch_ups(&*link, peer) => never,
-            }
-        };
-        (handle, run)
     }
 
     /// Returns the value of a strong key. It reflects every write that was acknowledged before the
@@ -408,36 +333,6 @@ fn first_of_group<'a>(mut keys: impl Iterator<Item = &'a Key>) -> Result<&'a Key
 }
 
 impl QuorumShared {
-    /// Returns the newest connection to a node.
-    fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
-        self.peers.lock().iter().rfind(|peer| peer.channel.id == id).cloned()
-    }
-
-    /// Returns the connections to the other voters.
-    fn voter_peers(&self, config: &VoterConfig) -> impl Iterator<Item = Arc<Peer>> {
-        config.voters.iter().filter_map(|voter| self.peer(voter.id))
-    }
-
-    fn peer_named(&self, name: &str) -> Option<Arc<Peer>> {
-        self.peers.lock().iter().rfind(|peer| peer.channel.name == name).cloned()
-    }
-
-    fn explain_foreign(&self, peer: &Channel) -> String {
-        let is_newcomer = |config: &VoterConfig| config.is_standalone || config.voters.is_empty();
-        let theirs = peer.view.borrow().as_ref().is_some_and(|it| is_newcomer(&it.config));
-        let newcomer = match (is_newcomer(&self.store.votes().view().config), theirs) {
-            (true, false) => &self.name,
-            (false, true) => &peer.name,
-            _ => "the newcomer",
-        };
-        format!(
-            "{} and {} have strong keys from two different quorums, so they exchange no data; start \
-             {newcomer} with an empty node.data_dir, and add the keys that only it had with `kvs \
-             export --from DIR PREFIX | kvs import - --if-absent`",
-            self.name, peer.name
-        )
-    }
-
     fn uptime(&self) -> u64 {
         u64::try_from((self.clock.instant() - self.started_at).as_millis()).unwrap_or(u64::MAX)
     }
@@ -470,266 +365,5 @@ impl QuorumShared {
             done = work => Some(done),
             () = self.poll_until(steps_aside) => None,
         }
-    }
-
-    /// Returns the clocks of the other voters that are connected.
-    fn voter_clocks(&self, config: &VoterConfig) -> Vec<Timestamp> {
-        let now = self.clock.instant();
-        self.voter_peers(config).filter_map(|peer| peer.channel.clock(now)).collect()
-    }
-
-    /// Only an attempt can expire a value, but one clock is enough to ask for that.
-    fn latest_clock(&self, config: &VoterConfig) -> Timestamp {
-        self.voter_clocks(config).into_iter().fold(self.clock.now(), Ord::max)
-    }
-
-    /// Waits until all connected peers have sent their configurations.
-    async fn await_peer_configs(&self) {
-        let peers = self.peers.lock().clone();
-        for peer in peers {
-            let _ = peer.channel.view.subscribe().wait_for(Option::is_some).await;
-        }
-    }
-
-    /// Waits until the quorum has been founded, unless nobody is known to be founding it. Fails at
-    /// once on a node that has long been cut off.
-    async fn await_founding(&self, deadline: Instant) -> Result<QuorumView, QuorumError> {
-        if let Err(NotReady::Foreign(why)) = self.fitness() {
-            return Err(QuorumError::NoQuorum(why));
-        }
-        if !self.is_standalone && self.store.votes().view().config.voters.is_empty() {
-            // A node that has just joined may not have been told of the quorum yet.
-            let _ = timeout_at(deadline, self.await_peer_configs()).await;
-            if self.store.votes().view().config.voters.is_empty() {
-                return Err(QuorumError::Disabled);
-            }
-        }
-        let founded = self.store.votes().await_view(|view| view.config.is_founded());
-        let view = timeout_at(deadline, founded).await.map_err(|_| self.no_quorum_error())?;
-        if self.is_cut_off(&view) {
-            return Err(self.explain_no_quorum("has been reachable for quorum.timeout"));
-        }
-        Ok(view)
-    }
-
-    async fn read(
-        &self,
-        register: impl Fn(&VoterConfig) -> Register,
-        selection: Selection,
-    ) -> Result<Vec<(Key, Entry)>, QuorumError> {
-        let Verdict::Values(values) = self.run_task(register, Task::Read(selection)).await? else {
-            return Err(QuorumError::NoQuorum("a voter is faulty".to_owned()));
-        };
-        Ok(values
-            .into_iter()
-            .map(|(key, Record { header, body })| (key, Entry { header, body: Some(body) }))
-            .collect())
-    }
-
-    /// Reads `keys` from the register of the `first`.
-    async fn read_keys(
-        &self,
-        first: &Key,
-        keys: BTreeSet<Key>,
-    ) -> Result<Vec<(Key, Entry)>, QuorumError> {
-        if keys.iter().map(|key| key.as_bytes().len()).sum::<usize>() > REQUEST_BYTES_MAX {
-            return Err(WriteError::ContentTooLarge.into());
-        }
-        self.read(|config| config.register(first), Selection::Keys(keys)).await
-    }
-
-    async fn run_task(
-        &self,
-        register: impl Fn(&VoterConfig) -> Register,
-        task: Task,
-    ) -> Result<Verdict, QuorumError> {
-        let request = StrongRequest { task, origin: self.id, is_admitted: true, is_waiting: false };
-        Ok(self.decide(register, &request).await?.verdict)
-    }
-
-    /// Has the voters decide a request.
-    async fn decide(
-        &self,
-        register: impl Fn(&VoterConfig) -> Register,
-        request: &StrongRequest,
-    ) -> Result<Answer, QuorumError> {
-        let deadline = self.clock.instant() + self.timeout;
-        match self.decide_once(&register, request, deadline).await {
-            Err(QuorumError::OutcomeUnknown) => {}
-            known => return known,
-        }
-        // This is the retry that the client would make. Only a final verdict also stops the first try.
-        if request.task.is_idempotent()
-            && let retry = Box::pin(self.decide_once(&register, request, deadline))
-            && let Ok(Ok(answer)) = timeout_at(deadline, retry).await
-            && answer.verdict.is_final()
-        {
-            return Ok(answer);
-        }
-        // Until then it may still be proposed, after a write that the client makes next.
-        sleep_until(deadline).await;
-        Err(QuorumError::OutcomeUnknown)
-    }
-
-    async fn decide_once(
-        &self,
-        register: impl Fn(&VoterConfig) -> Register,
-        request: &StrongRequest,
-        deadline: Instant,
-    ) -> Result<Answer, QuorumError> {
-        let start_by = self.latest_start(deadline);
-        loop {
-            let view = self.await_founding(deadline).await?;
-            // The hash that assigns the registers is keyed by the configuration, so it is only
-            // known now.
-            let register = register(&view.config);
-            let answer = if self.survey(&view).route(&[]).makes_batches() {
-                self.decide_here(&view, register, request, start_by, deadline).await?
-            } else {
-                let rpc = Rpc::Request(register, Box::new(request.clone()));
-                match self.relay(&view, &rpc, deadline).await? {
-                    Some(RpcReply::Answers(mut answers)) => {
-                        Some(answers.pop().flatten().ok_or(QuorumError::OutcomeUnknown)?)
-                    }
-                    Some(_) => return Err(QuorumError::OutcomeUnknown),
-                    None => None,
-                }
-            };
-            if let Some(answer) = answer {
-                self.update_replica(&answer).await;
-                return Ok(answer);
-            }
-        }
-    }
-
-    /// Waits until this node's replica shows what a request has written. If that fails, replication
-    /// brings it.
-    async fn update_replica(&self, answer: &Answer) {
-        self.unless_hanging(self.store.votes().merge_published(answer.records.clone())).await;
-    }
-
-    /// Decides a request as a voter. Returns `None` if it has had no effect, and has to be made again.
-    async fn decide_here(
-        &self,
-        view: &QuorumView,
-        register: Register,
-        request: &StrongRequest,
-        start_by: Instant,
-        deadline: Instant,
-    ) -> Result<Option<Answer>, QuorumError> {
-        if let Task::Read(selection) = &request.task
-            && view.votes(self.id)
-        {
-            let read = timeout_at(deadline, self.read_without_promise(view, register, selection));
-            if let Some(values) = read.await.map_err(|_| self.no_quorum_error())? {
-                return Ok(Some(Verdict::Values(values).into()));
-            }
-        }
-        let (respond, response) = oneshot::channel();
-        let own = Box::new(OwnRequest { request: request.clone(), start_by, deadline, respond });
-        let sent = self.work.send((register, RoundInput::Own(own))).await;
-        sent.map_err(|_| WriteError::ShuttingDown)?;
-        // There is no timeout here, because only the round knows whether the request is in doubt.
-        response.await.unwrap_or(Err(QuorumError::OutcomeUnknown))
-    }
-
-    /// Decides another voter's batch, or returns `None` to decline it.
-    async fn decide_forwarded(
-        &self,
-        register: Register,
-        batch: Arc<StrongBatch>,
-        deadline: Instant,
-    ) -> Option<Answers> {
-        let (respond, response) = oneshot::channel();
-        self.work
-            .send((register, RoundInput::Forwarded(ForwardedBatch { batch, deadline, respond })))
-            .await
-            .ok()?;
-        response.await.ok()
-    }
-
-    /// Reads from this node's vote, if a majority shows that it is the current state. Otherwise it
-    /// takes an attempt to tell.
-    async fn read_without_promise(
-        &self,
-        view: &QuorumView,
-        register: Register,
-        selection: &Selection,
-    ) -> Option<Vec<(Key, Record)>> {
-        let config = &view.config;
-        let (vote, seen) = self.store.votes().vote(config, register);
-        let values = self.store.votes().read(register, vote, selection).await.ok()??;
-        let mut showings = vec![vote.summary(seen)];
-        for reply in self.ask_others(view, RequestKind::Read(register)).await? {
-            let VoterReply::Shown(summary, _) = reply else { return None };
-            showings.push(summary);
-        }
-        let now = self.latest_clock(config);
-        let are_live = values.iter().all(|(_, record)| record.header.is_live(now));
-        (is_chosen(config, &showings) && are_live).then_some(values)
-    }
-
-    /// Returns the replies of as many other voters as make a majority with this one, or `None` if its
-    /// view has changed.
-    async fn ask_others(&self, view: &QuorumView, kind: RequestKind) -> Option<Vec<VoterReply>> {
-        debug_assert!(view.votes(self.id), "this node counts towards the majority");
-        let request = VoterRequest { config: view.config_id, kind };
-        let others = view.config.voters.iter().filter(|voter| voter.id != self.id);
-        let calls: FuturesUnordered<_> =
-            others.map(|voter| self.ask_until_answered(voter.id, &request)).collect();
-        tokio::select! {
-            biased;
-            _ = self.store.votes().await_view(|now| now != view) => None,
-            replies = calls.take(view.config.needed() - 1).collect() => Some(replies),
-        }
-    }
-
-    /// Whether a node with the voter's name is in reach, but is no longer that voter.
-    fn has_new_id(&self, voter: &Voter) -> bool {
-        let is_name_in_use = voter.name == self.name || self.peer_named(&voter.name).is_some();
-        is_name_in_use && voter.id != self.id && self.peer(voter.id).is_none()
-    }
-
-    /// Explains why the voters did not answer in time.
-    fn no_quorum_error(&self) -> QuorumError {
-        self.explain_no_quorum("answered within quorum.timeout")
-    }
-
-    /// Says that no majority of the voters `does` something, unless there is a deeper cause.
-    fn explain_no_quorum(&self, does: &str) -> QuorumError {
-        let config = self.store.votes().view().config;
-        let names: Vec<_> = config.voters.iter().map(|voter| voter.name.as_str()).collect();
-        let names = names.join(", ");
-        let lost = config.voters.iter().filter(|voter| self.has_new_id(voter)).count();
-        QuorumError::NoQuorum(if !config.is_founded() {
-            format!(
-                "{names} is founding the quorum; if that was interrupted, repeat `kvs quorum init` \
-                 or `kvs quorum recover`"
-            )
-        } else if config.voters.len() - lost < config.needed() {
-            format!(
-                "too many of the voters ({names}) have been emptied, restored or repaired to regain \
-                 their votes; see `kvs quorum recover --help`"
-            )
-        } else if let Err(unfit) = self.fitness() {
-            format!("{unfit}; and no majority of the other voters {does}")
-        } else {
-            format!("no majority of the voters ({names}) {does}")
-        })
-    }
-
-    fn count_outcome<T>(
-        &self,
-        kind: &'static str,
-        result: Result<T, QuorumError>,
-    ) -> Result<T, QuorumError> {
-        let outcome = match &result {
-            Ok(_) => "done",
-            Err(QuorumError::NoQuorum(_)) => "no_quorum",
-            Err(QuorumError::OutcomeUnknown) => "unknown",
-            Err(_) => "rejected",
-        };
-        self.metrics.quorum_requests.get_or_create(&[("kind", kind), ("outcome", outcome)]).inc();
-        result
     }
 }

@@ -10,7 +10,7 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use tokio::time::Instant;
 
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use crate::peer::{Dialed, Dialer, Link, PeerError};
 use kvs_core::model::member::Found;
 use kvs_core::model::{Member, NodeId};
@@ -35,14 +35,14 @@ struct Attempts {
 }
 
 pub(super) struct Dials {
-    shared: Arc<Shared>,
+    shared: Arc<ReplicationShared>,
     dialer: Arc<dyn Dialer>,
     attempts: BTreeMap<(NodeId, SocketAddr), Attempts>,
     under_way: FuturesUnordered<Abortable<BoxFuture<'static, (Member, Dialed)>>>,
 }
 
 impl Dials {
-    pub(super) fn new(shared: Arc<Shared>, dialer: Arc<dyn Dialer>) -> Self {
+    pub(super) fn new(shared: Arc<ReplicationShared>, dialer: Arc<dyn Dialer>) -> Self {
         Self { shared, dialer, attempts: BTreeMap::new(), under_way: FuturesUnordered::new() }
     }
 

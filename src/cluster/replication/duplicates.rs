@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::connection::PeerConnection;
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::send;
 use super::timing::{SHORT_PAUSE, SLOW};
 use crate::peer::{Closed, Link, StreamKind};
@@ -76,7 +76,7 @@ fn in_transit(link: &dyn Link) -> Duration {
 
 /// Sends a heartbeat on a `new` link, and returns the link if its process answers. Otherwise this
 /// closes the link. A process that is only slow then dials again.
-pub(super) async fn probe(shared: Arc<Shared>, new: NewLink) -> Option<NewLink> {
+pub(super) async fn probe(shared: Arc<ReplicationShared>, new: NewLink) -> Option<NewLink> {
     let link = &*new.link;
     sleep(in_transit(link)).await;
     let (asked_at, received) = (shared.clock.instant(), link.received());
@@ -96,7 +96,10 @@ pub(super) async fn probe(shared: Arc<Shared>, new: NewLink) -> Option<NewLink> 
 }
 
 /// Returns the connection of another process that has the name of `peer`.
-pub(super) fn duplicate_peer(shared: &Shared, peer: &Member) -> Option<Arc<PeerConnection>> {
+pub(super) fn duplicate_peer(
+    shared: &ReplicationShared,
+    peer: &Member,
+) -> Option<Arc<PeerConnection>> {
     let is_duplicate = |other: &Member| {
         other.name == peer.name && (other.id, other.started_at) != (peer.id, peer.started_at)
     };
@@ -113,7 +116,7 @@ pub(super) fn is_gone(old: &PeerConnection, new: &dyn Link) -> bool {
 /// Waits until the `old` process has answered or is gone. If it answers, this sends the `new` one
 /// away and returns `false`.
 pub(super) async fn may_take_over(
-    shared: &Shared,
+    shared: &ReplicationShared,
     old: &Arc<PeerConnection>,
     new: &dyn Link,
 ) -> bool {
@@ -136,7 +139,7 @@ pub(super) async fn may_take_over(
 /// Tells the `second` process with a name to exit. The returned future reports the harm that it may
 /// have done.
 pub(super) fn reject_duplicate(
-    shared: &Shared,
+    shared: &ReplicationShared,
     second: &dyn Link,
     first: &Member,
 ) -> impl Future<Output = ()> + use<> {

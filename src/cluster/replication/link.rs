@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 
 use super::connection::PeerConnection;
 use super::pacer::Liveness;
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::{StreamError, send};
 use super::{log_panic, offers, push, push_receiver, schedule, session, system};
 use crate::lanes::Lane;
@@ -19,7 +19,7 @@ use kvs_core::proto::reconcile::SessionError;
 use kvs_core::proto::wire::Response;
 
 /// Uses the connection until it ends.
-pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
+pub(super) async fn run(shared: Arc<ReplicationShared>, connection: Arc<PeerConnection>) {
     if run_tasks(&shared, &connection).await == Closed::Duplicate {
         shared.is_duplicate.cancel();
         let (peer, name) = (&connection.peer().name, &shared.me.name);
@@ -27,7 +27,7 @@ pub(super) async fn run(shared: Arc<Shared>, connection: Arc<PeerConnection>) {
     }
 }
 
-async fn run_tasks(shared: &Arc<Shared>, connection: &Arc<PeerConnection>) -> Closed {
+async fn run_tasks(shared: &Arc<ReplicationShared>, connection: &Arc<PeerConnection>) -> Closed {
     let _ending = ConnectionGuard { connection, shared };
     let mut tasks = JoinSet::new();
     tasks.spawn(push::run_push(shared.clone(), connection.clone()));
@@ -49,7 +49,7 @@ async fn run_tasks(shared: &Arc<Shared>, connection: &Arc<PeerConnection>) -> Cl
 }
 
 async fn serve_streams(
-    shared: &Arc<Shared>,
+    shared: &Arc<ReplicationShared>,
     connection: &Arc<PeerConnection>,
     quorum: &QuorumLink,
 ) -> Closed {
@@ -71,7 +71,11 @@ async fn serve_streams(
 }
 
 /// Sends heartbeats while nothing arrives, and returns when it is time to give up.
-async fn watch_silence(shared: &Shared, connection: &PeerConnection, quorum: &QuorumLink) {
+async fn watch_silence(
+    shared: &ReplicationShared,
+    connection: &PeerConnection,
+    quorum: &QuorumLink,
+) {
     let interval = connection.pacer().tick_interval();
     let mut previous = Liveness::Heard;
     loop {
@@ -95,7 +99,7 @@ async fn watch_silence(shared: &Shared, connection: &PeerConnection, quorum: &Qu
 /// Closes and unregisters a connection however its task ends.
 struct ConnectionGuard<'a> {
     connection: &'a PeerConnection,
-    shared: &'a Shared,
+    shared: &'a ReplicationShared,
 }
 
 impl Drop for ConnectionGuard<'_> {
@@ -113,7 +117,7 @@ impl Drop for ConnectionGuard<'_> {
 
 /// Serves an incoming stream until it closes. If a session fails, sends the reason to the peer.
 async fn serve_stream(
-    shared: Arc<Shared>,
+    shared: Arc<ReplicationShared>,
     connection: Arc<PeerConnection>,
     quorum: QuorumLink,
     kind: StreamKind,

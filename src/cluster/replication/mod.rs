@@ -69,7 +69,7 @@ use kvs_runtime::telemetry::Metrics;
 use kvs_store::Store;
 pub use leave::{LeaveError, leave};
 use partial::TransferBuffers;
-use shared::{RUNS_HELD_MAX, Shared};
+use shared::{RUNS_HELD_MAX, ReplicationShared};
 use status::Statuses;
 use timing::{ANSWER_WAIT, LAN_ROUND_TRIP, PAUSE, SHORT_PAUSE, SLOW};
 use waiters::SyncWaiters;
@@ -134,8 +134,8 @@ pub struct Replication {
 }
 
 impl Replication {
-    fn shared(&self) -> Shared {
-        Shared {
+    fn shared(&self) -> ReplicationShared {
+        ReplicationShared {
             me: self.me.clone(),
             store: self.store.clone(),
             quorum: self.quorum.clone(),
@@ -233,7 +233,7 @@ impl Replication {
 }
 
 /// Gives the pushes a moment to arrive, so that a client that fails over finds its latest writes.
-async fn deliver_last_writes(shared: &Shared) {
+async fn deliver_last_writes(shared: &ReplicationShared) {
     let deadline = shared.clock.instant() + SLOW;
     let lacks_writes = |id: &NodeId| shared.store.sessions().unseen(*id) > Some(0);
     while shared.settings.push
@@ -245,7 +245,7 @@ async fn deliver_last_writes(shared: &Shared) {
 }
 
 /// Publishes who is connected whenever that changes.
-async fn publish_connected(shared: Arc<Shared>) {
+async fn publish_connected(shared: Arc<ReplicationShared>) {
     loop {
         let has_peer = !shared.connected.borrow().is_empty();
         shared.store.disk().allow_lossy_repair(has_peer || shared.settings.serve_alone);
@@ -274,7 +274,7 @@ struct Peers {
     /// The tasks of the connections, and those that answer sync requests.
     tasks: JoinSet<()>,
     rng: StdRng,
-    shared: Arc<Shared>,
+    shared: Arc<ReplicationShared>,
 }
 
 impl Drop for Peers {
@@ -285,7 +285,7 @@ impl Drop for Peers {
 }
 
 impl Peers {
-    fn new(shared: Arc<Shared>, dialer: Arc<dyn Dialer>) -> Self {
+    fn new(shared: Arc<ReplicationShared>, dialer: Arc<dyn Dialer>) -> Self {
         Self {
             up: BTreeMap::new(),
             contenders: JoinSet::new(),

@@ -15,7 +15,7 @@ use super::connection::PeerConnection;
 use super::in_transit::SentValues;
 use super::offer_queue::{QueuedUnit, QueuedWrite};
 use super::push_receiver::{answer_push, check_pushed, merge_pushed};
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::{StreamError, receive, send};
 use super::values::{self, Requester, serve_fetch};
 use crate::lanes::Lane;
@@ -31,7 +31,11 @@ use kvs_store::feed::Cause;
 use kvs_store::{MergeResult, StorageError, Store};
 
 /// Queues a unit for an offer, in the lane of its total size. Returns `false` if there is no room.
-pub(super) fn enqueue(shared: &Shared, connection: &PeerConnection, unit: &Unit) -> bool {
+pub(super) fn enqueue(
+    shared: &ReplicationShared,
+    connection: &PeerConnection,
+    unit: &Unit,
+) -> bool {
     let is_own = unit.iter().all(|entry| entry.cause == Cause::Client);
     let own_since = is_own.then(|| shared.clock.instant());
     let (mut writes, mut size) = (Vec::new(), UnitSize::default());
@@ -53,7 +57,7 @@ pub(super) fn enqueue(shared: &Shared, connection: &PeerConnection, unit: &Unit)
 
 /// Offers the writes of one lane until the task is aborted.
 pub(super) async fn run_sender(
-    shared: Arc<Shared>,
+    shared: Arc<ReplicationShared>,
     connection: Arc<PeerConnection>,
     lane: Lane,
 ) -> ! {
@@ -90,7 +94,7 @@ pub(super) async fn run_sender(
 
 /// Offers the current records of the units' keys. Returns `None` if the offer had to leave out a key.
 async fn offer_writes(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     lane: Lane,
     units: &VecDeque<QueuedUnit>,
@@ -124,7 +128,7 @@ fn read_headers(
 
 /// Sends an offer, and the values that the peer asks for.
 async fn send_offer(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     headers: Vec<(Key, Header)>,
     replaced: Vec<Dot>,
@@ -166,7 +170,7 @@ async fn send_offer(
 
 /// Serves the stream of one offer.
 pub(super) async fn merge_offer(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
@@ -192,7 +196,7 @@ pub(super) async fn merge_offer(
 }
 
 struct IncomingOffer<'a> {
-    shared: &'a Shared,
+    shared: &'a ReplicationShared,
     stream: &'a mut Stream,
     /// What the sender's clock showed, and when that arrived.
     sender_clock: (Timestamp, Instant),

@@ -14,7 +14,7 @@ use super::connection::PeerConnection;
 use super::lag::Lag;
 use super::offers;
 use super::pacer::PushAllowance;
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::{StreamError, send};
 use super::timing::{LAN_ROUND_TRIP, LONG_PAUSE, PAUSE};
 use crate::pacing::{LatestWrites, pushed_bytes};
@@ -38,7 +38,7 @@ const UNIT_BYTES_MIN: usize = 16 << 10;
 const SUMMARY_PAUSE: Duration = Duration::from_millis(7);
 
 /// Keeps a push stream open until the task is aborted.
-pub(super) async fn run_push(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> ! {
+pub(super) async fn run_push(shared: Arc<ReplicationShared>, connection: Arc<PeerConnection>) -> ! {
     loop {
         let Err(error) = Pusher::run(&shared, &connection).await;
         tracing::debug!(peer = %connection.peer().name, %error, "cannot push; trying again");
@@ -56,7 +56,7 @@ struct InFlight {
 
 /// The sending end of a push stream.
 struct Pusher<'a> {
-    shared: &'a Shared,
+    shared: &'a ReplicationShared,
     connection: &'a PeerConnection,
     id: NodeId,
     stream: Stream,
@@ -71,7 +71,10 @@ struct Pusher<'a> {
 }
 
 impl<'a> Pusher<'a> {
-    async fn run(shared: &'a Shared, connection: &'a PeerConnection) -> Result<!, StreamError> {
+    async fn run(
+        shared: &'a ReplicationShared,
+        connection: &'a PeerConnection,
+    ) -> Result<!, StreamError> {
         let id = connection.peer().id;
         let mut pusher = Self {
             shared,
@@ -94,7 +97,7 @@ impl<'a> Pusher<'a> {
     }
 
     async fn run_sender(&mut self) -> Result<!, StreamError> {
-        let Shared { clock, settings, .. } = self.shared;
+        let ReplicationShared { clock, settings, .. } = self.shared;
         // Polling the fingerprint catches changes that bypass the feed, and all changes if
         // `sync.push` is off.
         let poll_interval = PAUSE.min(settings.interval);
@@ -176,7 +179,7 @@ impl<'a> Pusher<'a> {
         records: Vec<Pushed>,
         allowance: PushAllowance,
     ) -> Result<(), StreamError> {
-        let Shared { clock, store, metrics, .. } = self.shared;
+        let ReplicationShared { clock, store, metrics, .. } = self.shared;
         if records.is_empty() {
             return Ok(());
         }
@@ -322,13 +325,16 @@ impl<'a> Pusher<'a> {
 }
 
 /// Whether an entry has a new value that would hold up the writes behind it.
-fn is_large(shared: &Shared, entry: &FeedEntry) -> bool {
+fn is_large(shared: &ReplicationShared, entry: &FeedEntry) -> bool {
     !entry.is_touch && entry.header.content.size() >= shared.limits.header_only_bytes_min
 }
 
 /// Returns what to push for a feed entry. If the value has to be read from the store, the result may
 /// be newer than the entry. `None` leaves the write to a session.
-async fn load_pushed(shared: &Shared, entry: &FeedEntry) -> Result<Option<Pushed>, StorageError> {
+async fn load_pushed(
+    shared: &ReplicationShared,
+    entry: &FeedEntry,
+) -> Result<Option<Pushed>, StorageError> {
     let FeedEntry { key, header, replaced, .. } = entry;
     let size_max = shared.limits.header_only_bytes_min;
     let is_at_hand = entry.body.is_some() && !is_large(shared, entry);

@@ -1,7 +1,7 @@
 //! The receiving end of a push stream. An offer ends with the same merge and the same answer.
 
 use super::connection::PeerConnection;
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::{StreamError, check_values, send};
 use crate::peer::Stream;
 use kvs_core::model::{Dot, Header, Key, Record, Timestamp};
@@ -11,7 +11,7 @@ use kvs_store::MergeResult;
 /// Serves a push stream. Each frame is made durable before the next is read, so a peer cannot
 /// exhaust memory.
 pub(super) async fn merge_pushes(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
@@ -44,7 +44,7 @@ pub(super) async fn merge_pushes(
 }
 
 async fn merge_frame(
-    shared: &Shared,
+    shared: &ReplicationShared,
     now: Timestamp,
     records: Vec<Pushed>,
 ) -> Result<MergeResult, StreamError> {
@@ -63,7 +63,7 @@ async fn merge_frame(
 
 /// Merges what a peer has pushed or offered.
 pub(super) async fn merge_pushed(
-    shared: &Shared,
+    shared: &ReplicationShared,
     now: Timestamp,
     records: Vec<(Key, Record)>,
     headers: Vec<(Key, Header)>,
@@ -75,7 +75,7 @@ pub(super) async fn merge_pushed(
 
 /// Fails if the peer's clock, which shows `now`, or one of its timestamps is wrong.
 pub(super) fn check_pushed(
-    shared: &Shared,
+    shared: &ReplicationShared,
     now: Timestamp,
     records: &[(Key, Record)],
     headers: &[(Key, Header)],
@@ -90,7 +90,7 @@ pub(super) fn check_pushed(
 /// Returns the answer to a push or an offer of `count` records. A session fetches those that were
 /// not merged.
 pub(super) fn answer_push(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     count: u64,
     merged: Result<MergeResult, StreamError>,

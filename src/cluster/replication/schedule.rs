@@ -13,11 +13,14 @@ use tokio::time::timeout_at;
 use super::connection::PeerConnection;
 use super::pacer::{NextSession, SessionEnd};
 use super::session::pull;
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use kvs_core::model::member::SyncResult;
 
 /// Runs the sessions that are due, until the task is aborted.
-pub(super) async fn run_anti_entropy(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> ! {
+pub(super) async fn run_anti_entropy(
+    shared: Arc<ReplicationShared>,
+    connection: Arc<PeerConnection>,
+) -> ! {
     let mut rng = shared.clock.rng();
     loop {
         match next_session(&shared, &connection) {
@@ -30,12 +33,16 @@ pub(super) async fn run_anti_entropy(shared: Arc<Shared>, connection: Arc<PeerCo
     }
 }
 
-fn next_session(shared: &Shared, connection: &PeerConnection) -> NextSession {
+fn next_session(shared: &ReplicationShared, connection: &PeerConnection) -> NextSession {
     let waiters = shared.waiters.count(connection.peer().id);
     connection.pacer().next_session(shared.clock.instant(), waiters)
 }
 
-async fn initiate_session(shared: &Shared, connection: &PeerConnection, rng: &mut StdRng) {
+async fn initiate_session(
+    shared: &ReplicationShared,
+    connection: &PeerConnection,
+    rng: &mut StdRng,
+) {
     // This is set while waiting for the lock too. Otherwise each side could hold its own lock and
     // wait for the other's.
     connection.is_initiating.store(true, Ordering::Relaxed);
@@ -56,7 +63,7 @@ async fn initiate_session(shared: &Shared, connection: &PeerConnection, rng: &mu
 
 /// Shows why a session did not succeed, in the peer's status and in the log.
 fn report_failure(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     end: SessionEnd,
     result: &SyncResult,

@@ -12,7 +12,7 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use super::connection::PeerConnection;
 use super::pacer::{SessionEnd, SessionStart};
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::{StreamError, check_response, merge_error, receive, send};
 use super::timing::SHORT_PAUSE;
 use super::transfer::Transfer;
@@ -29,7 +29,10 @@ use kvs_store::feed::FeedPosition;
 use kvs_store::{ContextSnapshot, Exchange, Store};
 
 /// Initiates a session. Returns a result even if it fails.
-pub(super) async fn pull(shared: &Shared, connection: &PeerConnection) -> (SyncResult, SessionEnd) {
+pub(super) async fn pull(
+    shared: &ReplicationShared,
+    connection: &PeerConnection,
+) -> (SyncResult, SessionEnd) {
     debug_assert!(connection.session.try_lock().is_err(), "the caller holds the session lock");
     let id = connection.peer().id;
     let began = shared.clock.instant();
@@ -87,7 +90,7 @@ fn session_end(result: &Result<(), StreamError>) -> SessionEnd {
     }
 }
 
-fn count_session(shared: &Shared, side: &'static str, end: SessionEnd) {
+fn count_session(shared: &ReplicationShared, side: &'static str, end: SessionEnd) {
     let outcome = match end {
         SessionEnd::Done => "done",
         SessionEnd::Busy => "busy",
@@ -97,13 +100,16 @@ fn count_session(shared: &Shared, side: &'static str, end: SessionEnd) {
     shared.metrics.sync_sessions.get_or_create(&[("side", side), ("outcome", outcome)]).inc();
 }
 
-fn count_records(shared: &Shared, direction: &'static str, records: u64) {
+fn count_records(shared: &ReplicationShared, direction: &'static str, records: u64) {
     shared.metrics.sync_records.get_or_create(&[("direction", direction)]).inc_by(records);
 }
 
 /// Fails if the peer is refused, or a session with it would have to wait anyway. Finding that out
 /// now spares a slow link the exchange of contexts.
-fn check_may_start(shared: &Shared, connection: &PeerConnection) -> Result<(), StreamError> {
+fn check_may_start(
+    shared: &ReplicationShared,
+    connection: &PeerConnection,
+) -> Result<(), StreamError> {
     let id = connection.peer().id;
     let must_wait = shared.connections().must_wait(id, shared.clock.instant());
     if must_wait && !shared.statuses.is_equal(id) { Err(StreamError::busy()) } else { Ok(()) }
@@ -111,7 +117,7 @@ fn check_may_start(shared: &Shared, connection: &PeerConnection) -> Result<(), S
 
 /// Records a complete session, given the peer's first and last summaries.
 async fn record_completion(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     start: SessionStart,
     first: StoreSummary,
@@ -129,7 +135,7 @@ async fn record_completion(
 
 /// The initiator's state for one attempt at a session.
 struct Pull<'a> {
-    shared: &'a Shared,
+    shared: &'a ReplicationShared,
     connection: &'a PeerConnection,
     initiator: Initiator,
 }
@@ -301,7 +307,7 @@ impl Pull<'_> {
 
 /// Runs the responder side of a session.
 pub(super) async fn respond(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
@@ -315,7 +321,7 @@ pub(super) async fn respond(
 }
 
 /// Whether this node turns the peer's session away in favour of its own.
-fn wins_tie_break(shared: &Shared, connection: &PeerConnection) -> bool {
+fn wins_tie_break(shared: &ReplicationShared, connection: &PeerConnection) -> bool {
     let id = connection.peer().id;
     if shared.me.id < id {
         // If both sides have started a session, that of the lesser id goes on.
@@ -327,7 +333,7 @@ fn wins_tie_break(shared: &Shared, connection: &PeerConnection) -> bool {
 }
 
 async fn serve(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
@@ -379,7 +385,7 @@ async fn serve(
 
 /// Answers requests up to the last one. Returns the peer's first and last summaries.
 async fn answer_requests(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     transfer: &mut Incoming<'_>,
 ) -> Result<(StoreSummary, StoreSummary), StreamError> {
@@ -428,7 +434,7 @@ async fn answer_requests(
 
 /// Merges the records or headers that the initiator sent, and returns the response.
 async fn merge_received(
-    shared: &Shared,
+    shared: &ReplicationShared,
     transfer: &mut Incoming<'_>,
     records: Vec<(Key, Record)>,
     headers: Vec<HeaderOnly>,
@@ -449,7 +455,7 @@ async fn merge_received(
 /// Checks the peer's `clock` and takes a snapshot of the local context. Also returns a position in the
 /// feed from before that, since the snapshot cannot explain a later removal.
 async fn snapshot_context(
-    shared: &Shared,
+    shared: &ReplicationShared,
     clock: Timestamp,
 ) -> Result<(ContextSnapshot, Sums, FeedPosition), StreamError> {
     let began = shared.store.feed().position();
@@ -464,7 +470,7 @@ async fn snapshot_context(
 /// Reconstructs the peer's context and starts the exchange. Keep the returned permits until it
 /// ends.
 async fn exchange_contexts(
-    shared: &Shared,
+    shared: &ReplicationShared,
     peer: NodeId,
     (own, own_sums): (ContextSnapshot, Sums),
     (high_water, sums): (Timestamp, Sums),

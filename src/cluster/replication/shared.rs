@@ -35,7 +35,7 @@ use kvs_store::{ClockVote, Store, WriteError};
 pub(super) const RUNS_HELD_MAX: usize = 2 * RUNS_STORED_MAX;
 
 /// What every replication task needs.
-pub(super) struct Shared {
+pub(super) struct ReplicationShared {
     pub(super) me: Member,
     pub(super) store: Store,
     pub(super) quorum: Quorum,
@@ -71,7 +71,7 @@ pub(super) struct Shared {
     pub(super) is_duplicate: CancellationToken,
 }
 
-impl Shared {
+impl ReplicationShared {
     /// Summarizes the local store for peers.
     pub(super) fn summary(&self) -> StoreSummary {
         let root = self.store.sessions().root();

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tokio::time::timeout;
 
 use super::connection::PeerConnection;
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::{StreamError, receive, send};
 use super::timing::LONG_PAUSE;
 use crate::peer::{Stream, StreamKind};
@@ -18,7 +18,10 @@ use kvs_core::proto::system::SystemSet;
 use kvs_core::proto::wire;
 
 /// Sends the system set to the peer until the task is aborted.
-pub(super) async fn run_sender(shared: Arc<Shared>, connection: Arc<PeerConnection>) -> ! {
+pub(super) async fn run_sender(
+    shared: Arc<ReplicationShared>,
+    connection: Arc<PeerConnection>,
+) -> ! {
     loop {
         let Err(error) = send_updates(&shared, &connection).await;
         let peer = &connection.peer().name;
@@ -27,7 +30,10 @@ pub(super) async fn run_sender(shared: Arc<Shared>, connection: Arc<PeerConnecti
     }
 }
 
-async fn send_updates(shared: &Shared, connection: &PeerConnection) -> Result<!, StreamError> {
+async fn send_updates(
+    shared: &ReplicationShared,
+    connection: &PeerConnection,
+) -> Result<!, StreamError> {
     let mut changes = shared.store.system_set().watch();
     let mut stream = connection.link.open(StreamKind::System).await?;
     let mut sent = Arc::<SystemSet>::default();
@@ -49,11 +55,11 @@ async fn send_updates(shared: &Shared, connection: &PeerConnection) -> Result<!,
 
 /// Serves a system stream opened by a peer.
 pub(super) async fn merge_updates(
-    shared: &Shared,
+    shared: &ReplicationShared,
     from: &Member,
     stream: &mut Stream,
 ) -> Result<(), StreamError> {
-    let Shared { store, clock, settings, .. } = shared;
+    let ReplicationShared { store, clock, settings, .. } = shared;
     loop {
         let then = clock.now();
         let waiting_since = clock.instant();

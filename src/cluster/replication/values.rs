@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use super::connection::PeerConnection;
 use super::in_transit::{SentValues, TransitGuard};
 use super::offer_queue::BATCH_BYTES;
-use super::shared::Shared;
+use super::shared::ReplicationShared;
 use super::stream::{StreamError, check_values, send};
 use super::timing::{LAN_ROUND_TRIP, SLOW};
 use crate::lanes::{Lane, hash_and_size};
@@ -44,7 +44,7 @@ pub(super) trait Requester {
 /// Returns once the `requester` has merged, for each of the `named` records, either the record itself
 /// or whatever the peer has for its key by now. The peer must be waiting for a message.
 pub(super) async fn fetch(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     requester: &mut impl Requester,
     mut named: Vec<(Key, Header)>,
@@ -73,7 +73,7 @@ pub(super) async fn fetch(
 
 /// The state of one call of [`fetch`].
 struct Fetch<'a, R> {
-    shared: &'a Shared,
+    shared: &'a ReplicationShared,
     connection: &'a PeerConnection,
     requester: &'a mut R,
     waiting: VecDeque<(Key, Header)>,
@@ -186,7 +186,7 @@ impl<R: Requester> Fetch<'_, R> {
         offset: u64,
         guard: TransitGuard,
     ) -> Result<(), StreamError> {
-        let Shared { buffers, clock, limits, .. } = self.shared;
+        let ReplicationShared { buffers, clock, limits, .. } = self.shared;
         let (hash, size) = hash_and_size(&header);
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
         // The size is the peer's claim, and `resume` allocates all of it.
@@ -247,7 +247,7 @@ impl<R: Requester> Fetch<'_, R> {
 /// Answers a [`Bulk::Fetch`] or a [`Bulk::TryFetch`], and `wrap`s each answer in the stream's kind of
 /// message. Call [`SentValues::on_delivered`] on the peer's next message.
 pub(super) async fn serve_fetch<M: Serialize>(
-    shared: &Shared,
+    shared: &ReplicationShared,
     connection: &PeerConnection,
     stream: &mut Stream,
     request: Bulk,

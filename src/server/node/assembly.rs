@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::gossip_keys::{KeyRotation, SecretFile};
 use super::{NodeError, catch_up, members, tasks};
 use crate::http;
-use crate::ops::{Backups, Consul, Handles, LostWrites, Ops, PublicKeys};
+use crate::ops::{Backups, Consul, Handles, Ops, PublicKeys, Reports};
 use kvs_cluster::HubLinks;
 use kvs_cluster::gossip::{Datagrams, Gossip};
 use kvs_cluster::peer::{Dialer, Endpoint, HubDialer, Link};
@@ -196,7 +196,7 @@ impl Node {
         });
         let shared = ops.clone();
         tasks.start("the eviction of reports", |stop| async move {
-            stop.run_until_cancelled(LostWrites::new(&shared).run_eviction()).await;
+            stop.run_until_cancelled(Reports::new(&shared).run_eviction()).await;
         });
         if let Some(site) = ops.handles().site.clone() {
             let shared = ops.clone();
@@ -306,7 +306,7 @@ fn start_maintenance(store: &Store, tasks: &mut Tasks) {
     tasks.start("the review of tombstones", |stop| store.maintenance().run_reviewer(stop));
     tasks.start("the Merkle tree saver", |stop| store.maintenance().run_tree_saver(stop));
     tasks.start("the conflict log", |stop| store.maintenance().log_lost_writes(stop));
-    tasks.start("the sharing of reports", |stop| store.maintenance().share_reports(stop));
+    tasks.start("the migration", |stop| store.maintenance().run_migration(stop));
     tasks.start("the watchers", |stop| store.maintenance().run_watch_dispatcher(stop));
     tasks.start("the space reclaimer", |stop| store.maintenance().run_reclaimer(stop));
     tasks.start("the idle compactor", |stop| store.maintenance().run_idle_compactor(stop));

@@ -10,56 +10,39 @@ mod catch_up;
 mod gossip_keys;
 mod members;
 mod process;
+mod sockets;
+mod storage;
 mod tasks;
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use rustix::process::{getegid, geteuid};
-use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::http::{self, Https};
 use crate::ops::PublicKeys;
-use assembly::INCOMING_MAX;
 pub use assembly::{MemberTransport, Node, NodeParts, StopReason, Tasks, Transport};
 pub use gossip_keys::{SecretFile, read_secret};
-use kvs_cluster::gossip::GossipSocket;
-use kvs_cluster::peer::{BoundSocket, Endpoint, SiteDialer};
+use kvs_cluster::peer::SiteDialer;
 use kvs_core::model::{Member, Timestamp};
-use kvs_core::proto::reconcile::SessionLimits;
-use kvs_core::proto::secret::Secret;
 use kvs_core::proto::site::Join;
-use kvs_core::proto::system::revocations::kept_for;
-use kvs_runtime::clock::{Clock, EARLIEST};
-use kvs_runtime::config::{Config, Durability, listen_advice};
-use kvs_runtime::net;
+use kvs_runtime::clock::Clock;
+use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
-use kvs_store::audit::AuditSettings;
-use kvs_store::backup::refuse_backup;
-use kvs_store::identity::OpenError;
-use kvs_store::repair::{auto_repair, check_commits};
-use kvs_store::rocks::{Rocks, RocksSettings, database_dir};
-use kvs_store::writer::Writer;
-use kvs_store::{Pinned, Settings, Store};
+use kvs_store::Store;
 use process::Signals;
+use sockets::{
+    ClusterSockets, Listeners, bind_cluster, bind_own_socket, member_transport, rebind_cluster,
+};
+pub use storage::store_settings;
+use storage::{open_store, pin_data_dir};
 
 /// Enough to keep a network disk busy. A site may be a small board, where each thread's memory counts.
 const READING_THREADS: usize = 32;
 const SITE_READING_THREADS: usize = 8;
-/// The write buffers shrink with `storage.cache_bytes`, since they eventually fill up on any node.
-/// Larger ones would slow down the restart after a crash.
-const BUFFER_BYTES_MIN: usize = 3 << 20;
-const BUFFER_BYTES_MAX: usize = 48 << 20;
-/// The socket in the data directory.
-const OWN_SOCKET: &str = "kvs.sock";
-/// After a shutdown, the peer socket stays open until its last connection has drained.
-const REBIND_TRIES: usize = 300;
-const REBIND_PAUSE: Duration = Duration::from_millis(100);
 /// How often to look up a host name that has not resolved yet.
 const RESOLVE_PAUSE: Duration = Duration::from_secs(2);
 /// The writer's name in [`NodeError::Ended`].
@@ -169,56 +152,6 @@ async fn await_resolution(config: &Arc<Config>) -> Config {
         break;
     }
     std::future::pending().await
-}
-
-/// Where clients connect.
-struct Listeners {
-    tcp: std::net::TcpListener,
-    unix: Option<std::os::unix::net::UnixListener>,
-}
-
-impl Listeners {
-    fn bind(config: &Config) -> Result<Self, NodeError> {
-        let bind_unix = |path: &Path| {
-            net::bind_unix(path, 0o660).map_err(|error| {
-                NodeError::Start(format!(
-                    "--socket (KVS_SOCKET): cannot listen on {}: {error}; choose a short path that \
-                     nothing else uses, in a directory that this user may write to",
-                    path.display()
-                ))
-            })
-        };
-        // If another user has taken the port, the socket's file keeps root's commands away from it.
-        let unix = config.http.socket.as_deref().map(bind_unix).transpose()?;
-        let tcp = net::bind_tcp("http.listen", config.http.listen)
-            .map_err(|error| cannot_listen("http.listen", config.http.listen, &error))?;
-        Ok(Self { tcp, unix })
-    }
-
-    /// Returns a second handle to each, for the runtime.
-    fn register(&self) -> std::io::Result<(TcpListener, Option<UnixListener>)> {
-        let unix = self.unix.as_ref().map(|unix| UnixListener::from_std(unix.try_clone()?));
-        Ok((TcpListener::from_std(self.tcp.try_clone()?)?, unix.transpose()?))
-    }
-}
-
-/// Gives the user of a node without token keys a way in that the machine's other users lack. Call
-/// this once the store is open, so that the data directory belongs to this process.
-fn bind_own_socket(config: &Config) -> Option<UnixListener> {
-    if config.auth.keys_dir.is_some() || config.auth.is_open() {
-        return None;
-    }
-    let path = config.node.data_dir.join(OWN_SOCKET);
-    let bound = net::bind_unix(&path, 0o600).and_then(UnixListener::from_std);
-    let path = path.display();
-    match &bound {
-        Ok(_) => tracing::info!("to manage this node, run kvs with `--url unix:{path}`"),
-        // The path may be too long, or the file system full or unable to hold a socket.
-        Err(error) => tracing::warn!(
-            "cannot listen on {path}: {error}; to manage this node, choose another path with --socket"
-        ),
-    }
-    bound.ok()
 }
 
 /// Runs a node under one id.
@@ -335,145 +268,6 @@ async fn serve(
     }
 }
 
-fn member_transport(
-    ClusterSockets { secret, gossip, peer }: ClusterSockets,
-    config: &Arc<Config>,
-    me: &Member,
-    clock: &Clock,
-    metrics: &Arc<Metrics>,
-) -> Result<Transport, NodeError> {
-    let connected = watch::Sender::default();
-    let (accepted, incoming) = mpsc::channel(INCOMING_MAX);
-    let endpoint = Endpoint::new(
-        peer,
-        me.clone(),
-        secret.peer_key(),
-        clock.clone(),
-        metrics.clone(),
-        accepted,
-        connected.subscribe(),
-    );
-    let endpoint = Arc::new(endpoint.map_err(NodeError::Start)?);
-    let config = config.clone();
-    Ok(Transport::Member(Box::new(MemberTransport {
-        secret,
-        secret_file: Arc::new(move || gossip_keys::secret_in_file(&config)),
-        gossip: Box::new(gossip),
-        dialer: endpoint.clone(),
-        incoming,
-        connected,
-        authorities: endpoint.authorities(),
-        endpoint: Some(endpoint),
-        limits: SessionLimits::STANDARD,
-    })))
-}
-
-fn pin_data_dir(dir: &Path) -> Result<Pinned, NodeError> {
-    refuse_backup(dir).map_err(|error| NodeError::Start(format!("node.data_dir {error}")))?;
-    std::fs::create_dir_all(dir)
-        .map_err(|error| bad_data_dir(dir, &format!("cannot create the directory: {error}")))?;
-    Pinned::open(dir).map_err(|error| bad_data_dir(dir, &error.to_string()))
-}
-
-fn bad_data_dir(dir: &Path, why: &str) -> NodeError {
-    let dir = dir.display();
-    // RocksDB's errors have no kind for this.
-    let advice = if why.contains("Permission denied") {
-        let user = geteuid().as_raw();
-        let group = getegid().as_raw();
-        format!("; give it to the user that runs kvs with `sudo chown -R {user}:{group} {dir}`")
-    } else {
-        String::new()
-    };
-    NodeError::Start(format!("node.data_dir {dir}: {why}{advice}"))
-}
-
-fn open_store(
-    config: &Config,
-    data_dir: Pinned,
-    data_files_max: u32,
-    clock: &Clock,
-    metrics: &Arc<Metrics>,
-    sockets: Option<&ClusterSockets>,
-    join: Option<&Join>,
-) -> Result<(Store, Writer), NodeError> {
-    let settings = store_settings(config, sockets.map(|it| &it.secret), join);
-    let cluster = settings.cluster;
-    let dir = &config.node.data_dir;
-    let failed = |why: String| bad_data_dir(dir, &why);
-    let sync = config.storage.durability == Durability::Sync;
-    let cache_bytes = config.storage.cache_bytes - settings.recent_bytes_max;
-    let buffer_bytes = settings.recent_bytes_max.clamp(BUFFER_BYTES_MIN, BUFFER_BYTES_MAX);
-    let rocks = RocksSettings { cache_bytes, buffer_bytes, data_files_max, sync };
-    let database = database_dir(dir).map_err(|error| failed(error.to_string()))?;
-    let audit = AuditSettings { data_dir, bytes_max: config.audit.bytes_max };
-    let settings = Settings {
-        boot: if sync { None } else { Some(process::boot_id(clock)) },
-        audit: config.audit.enabled.then_some(audit),
-        ..settings
-    };
-    let open = || -> Result<_, OpenError> {
-        let engine = Rocks::open_checked(&database, rocks, check_commits)?;
-        Store::open(Arc::new(engine), clock.clone(), metrics.clone(), &settings)
-    };
-    let opened = match open() {
-        Err(OpenError::Storage(why)) if why.is_damage() => {
-            // A standalone node is likely to refuse to start, and says why in a single line.
-            if cluster.is_some() {
-                tracing::error!(%why, "found damage; repairing the database");
-            }
-            let healed = Rocks::open_damaged(&database, rocks)
-                .and_then(|engine| auto_repair(&engine, clock, cluster.is_some()));
-            match healed {
-                Ok(_) => open(),
-                Err(error) if error.is_damage() => {
-                    return Err(failed(format!(
-                        "{why}; run `kvs repair --data-dir {}` to keep what can be read, or \
-                         restore a backup",
-                        dir.display()
-                    )));
-                }
-                Err(error) => return Err(failed(format!("{why}; cannot repair it: {error}"))),
-            }
-        }
-        opened => opened,
-    };
-    let opened = opened.map_err(|error| failed(error.to_string()))?;
-    process::warn_if_accessible(dir, "all of this node's data, including deleted values");
-    Ok(opened)
-}
-
-/// Returns the store's settings that do not depend on the machine. A member has a `secret`, and a
-/// site a `join` string.
-pub fn store_settings(config: &Config, secret: Option<&Secret>, join: Option<&Join>) -> Settings {
-    Settings {
-        clock_drift_max: config.sync.clock_drift_max,
-        clock_min: EARLIEST,
-        name: config.node.name.clone(),
-        tombstones_kept: config.storage.tombstones_kept,
-        dead_bytes_max: config.storage.dead_bytes_max,
-        revocations_kept: kept_for(config.auth.token_lifetime_max, config.sync.clock_drift_max),
-        feed_bytes_max: config.storage.feed_bytes_max as u64,
-        superseded_bytes_max: config.storage.superseded_bytes_max as u64,
-        free_bytes_min: config.storage.free_bytes_min,
-        // Records get most of the budget. Even with its block cached, a lookup in RocksDB costs
-        // several times as much.
-        recent_bytes_max: config.storage.cache_bytes - config.storage.cache_bytes / 4,
-        reading_threads_max: if join.is_some() { SITE_READING_THREADS } else { READING_THREADS },
-        // A standalone node never compares Merkle trees, so any key will do.
-        merkle_key: secret
-            .map(Secret::merkle_key)
-            .or(join.map(Join::merkle_key))
-            .unwrap_or_default(),
-        cluster: secret.map(Secret::cluster_id).or(join.map(|join| join.cluster)),
-        site: join.map(|join| join.id),
-        history_depth: config.history_depth(),
-        idempotency_bytes_max: config.limits.idempotency_bytes_max,
-        compared_bytes_max: config.limits.body_bytes_max,
-        ..Settings::default()
-    }
-}
-
 /// Builds this node's member entry. Advertised addresses default to the `bound` gossip and peer
 /// addresses.
 fn own_member(
@@ -512,44 +306,4 @@ fn watch_token_keys(
     let (sender, keys) = watch::channel(Arc::new(PublicKeys::read(&dir).map_err(failed)?));
     tasks.start("the token key watcher", |stop| PublicKeys::run_reload(dir, sender, stop));
     Ok(Some(keys))
-}
-
-/// The secret and sockets of a clustered node. These are acquired before the store opens, so that a
-/// port conflict or a bad file leaves the data directory untouched.
-struct ClusterSockets {
-    secret: Secret,
-    gossip: GossipSocket,
-    peer: BoundSocket,
-}
-
-/// Binds the addresses for gossip and peers, unless clustering is off.
-fn bind_cluster(config: &Config, clock: &Clock) -> Result<Option<ClusterSockets>, NodeError> {
-    if !config.clustering_enabled {
-        return Ok(None);
-    }
-    let secret = read_secret(config)?;
-    let address = config.gossip.listen;
-    let gossip = GossipSocket::bind(address)
-        .map_err(|error| cannot_listen("gossip.listen", address, &error))?;
-    let peer =
-        BoundSocket::new(&config.peer, &config.node.name, clock).map_err(NodeError::Start)?;
-    Ok(Some(ClusterSockets { secret, gossip, peer }))
-}
-
-async fn rebind_cluster(
-    config: &Config,
-    clock: &Clock,
-) -> Result<Option<ClusterSockets>, NodeError> {
-    for _ in 0..REBIND_TRIES {
-        if let Ok(sockets) = bind_cluster(config, clock) {
-            return Ok(sockets);
-        }
-        tokio::time::sleep(REBIND_PAUSE).await;
-    }
-    bind_cluster(config, clock)
-}
-
-fn cannot_listen(key: &str, address: SocketAddr, error: &std::io::Error) -> NodeError {
-    let advice = listen_advice(error);
-    NodeError::Start(format!("{key}: cannot listen on {address}: {error}; {advice} {key}"))
 }

@@ -8,7 +8,7 @@ use serde_json::Value;
 use uuid::Uuid;
 
 use super::{Files, RECORD, checksum};
-use crate::cluster::manage;
+use crate::cluster::status;
 use crate::words::format_prefixes;
 use kvs_client::api::manifest::MANIFEST_HEAD;
 use kvs_client::api::sites::{SiteStatus, Sites};
@@ -187,7 +187,7 @@ impl NodeFacts {
     fn of(cluster: &Cluster) -> Self {
         let others = || cluster.peers();
         let too_old = others().filter(|it| it.state.is_up() && is_too_old(&it.software));
-        let warnings = manage::warnings(cluster).into_iter().filter(|(_, text)| !text.is_empty());
+        let warnings = status::warnings(cluster).into_iter().filter(|(_, text)| !text.is_empty());
         Self {
             cluster: cluster.cluster_id,
             version: cluster.node.member.software.clone(),

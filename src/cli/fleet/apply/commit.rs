@@ -1,19 +1,16 @@
 //! Writes an apply in one transaction.
 
-use bytes::Bytes;
-use serde_json::json;
 use uuid::Uuid;
 
 use super::{Pair, Wanted, conflict_error};
 use crate::client::Client;
-use crate::client::retry::send_txn;
-use crate::data::changes::comparison;
 use crate::data::txn::TXN_BYTES_MAX;
 use crate::error::{CliError, Result};
 use crate::fleet::key_of;
 use crate::output::format_size;
 use kvs_client::api::manifest::MANIFEST_HEAD;
-use kvs_client::api::{Base64, TxnOutcome, TxnResult};
+use kvs_client::api::request::{CompareBody, OperationBody, PutBody, TxnBody};
+use kvs_client::api::{TxnOutcome, TxnResult};
 use kvs_core::model::{Prefix, Timestamp};
 
 /// A node may hang up on a body that it refuses if it is larger than this.
@@ -29,27 +26,28 @@ pub(super) async fn commit(
     let mut success = Vec::new();
     for pair in pairs {
         let key = key_of(prefix, pair.name.as_str())?;
-        compare.push(comparison(&key, pair.old.map(|it| it.uuid)));
+        compare.push(CompareBody::version(&key, pair.old.map(|it| it.uuid)));
         match pair.new {
-            None => success.push(json!({ "delete": { "key": key } })),
+            None => success.push(OperationBody::delete(key.as_str())),
             // The head is always written, because its version stands for this apply.
             Some(_) if pair.has_value() && pair.name.as_str() != MANIFEST_HEAD => {}
             Some(Wanted { bytes, content_type, .. }) => {
-                let data = Base64(bytes.as_ref().into());
-                let put = json!({ "key": key, "content_type": content_type, "data_base64": data });
-                success.push(json!({ "put": put }));
+                let put = PutBody::bytes(key.as_str(), bytes, content_type.as_str(), None::<&str>);
+                success.push(put.into());
             }
         }
     }
-    let body = Bytes::from(json!({ "compare": compare, "success": success }).to_string());
+    let body = serde_json::to_vec(&TxnBody { compare, success, ..TxnBody::default() });
+    let body = body.unwrap_or_default();
+    let size = body.len();
     let raise = |setting: &str, needed: usize| {
         format!("raise limits.{setting} on the node to at least {needed}")
     };
-    if body.len() > TXN_BYTES_MAX {
+    if size > TXN_BYTES_MAX {
         return Err(CliError::Usage(format!(
             "nothing was applied: the change takes {}, and limits.body_bytes_max can be at most 64 \
              MiB; add the large files in several steps",
-            format_size(body.len() as u64)
+            format_size(size as u64)
         )));
     }
     let explain = |error: &CliError| match error.code() {
@@ -59,17 +57,17 @@ pub(super) async fn commit(
         ),
         "body_too_large" => format!(
             "nothing was applied: the change is too large; {}",
-            raise("body_bytes_max", body.len())
+            raise("body_bytes_max", size)
         ),
-        _ if error.is_in_doubt() && body.len() > DRAINED_BYTES_MAX => {
-            format!("{error}; you may have to {}", raise("body_bytes_max", body.len()))
+        _ if error.is_in_doubt() && size > DRAINED_BYTES_MAX => {
+            format!("{error}; you may have to {}", raise("body_bytes_max", size))
         }
         _ if error.status().is_some_and(|status| status < 500) => {
             format!("nothing was applied: {error}")
         }
         _ => format!("{error}; it was applied either wholly or not at all, so run it again"),
     };
-    let response = send_txn(client, body.clone()).await.map_err(|error| error.context(explain))?;
+    let response = client.send_txn(body).await.map_err(|error| error.context(explain))?;
     let TxnOutcome { succeeded, results, .. } = client.parse(&response)?;
     if !succeeded {
         return Err(conflict_error(prefix));

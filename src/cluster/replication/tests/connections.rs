@@ -14,7 +14,7 @@ fn id(id: u128) -> NodeId {
 /// The connections of one node.
 struct View {
     all: PeerConnections,
-    shared: Shared,
+    shared: ReplicationShared,
 }
 
 impl View {

@@ -19,7 +19,7 @@ use crate::lanes::Lane;
 use crate::peer::Stream;
 use crate::replication::connection::PeerConnection;
 use crate::replication::in_transit::SentValues;
-use crate::replication::shared::Shared;
+use crate::replication::shared::ReplicationShared;
 use crate::replication::stream::{
     StreamError, check_response, check_values, merge_error, receive, send,
 };
@@ -39,7 +39,7 @@ const LACKING_MAX: usize = 4096;
 
 /// One side of an open session, which sends messages of type `Out` and receives `In`.
 pub(super) struct Transfer<'a, Out, In> {
-    shared: &'a Shared,
+    shared: &'a ReplicationShared,
     connection: &'a PeerConnection,
     stream: &'a mut Stream,
     pub(super) exchange: Exchange,
@@ -77,7 +77,7 @@ impl Inbound for Response {
 
 impl<'a, Out: SessionMessage, In: Inbound> Transfer<'a, Out, In> {
     pub(super) fn new(
-        shared: &'a Shared,
+        shared: &'a ReplicationShared,
         connection: &'a PeerConnection,
         stream: &'a mut Stream,
         (mut exchange, permits): (Exchange, Vec<OwnedSemaphorePermit>),

@@ -292,8 +292,8 @@ mod tests {
         assert_eq!(merge(&[&narrowed, &unaware]).unwrap().site, with_quota(site(&["app"], &[])));
         let aware = undated(&wide, vec![narrowed.header.dot]);
         assert_eq!(merge(&[&narrowed, &aware]).unwrap().site, wide);
-        let narrower = undated(&site(&["other"], &[]), Vec::new());
-        assert_eq!(merge(&[&narrowed, &narrower]).unwrap().site, site(&["other"], &[]));
+        let moved = undated(&site(&["other"], &[]), Vec::new());
+        assert_eq!(merge(&[&narrowed, &moved]).unwrap().site, site(&["other"], &[]));
     }
 
     #[test]

@@ -122,9 +122,9 @@ pub struct Forwarded {
 
 /// A handle to this member's sites. Cheap to clone.
 #[derive(Clone)]
-pub struct Hub(Arc<Shared>);
+pub struct Hub(Arc<HubShared>);
 
-struct Shared {
+struct HubShared {
     node: HubParts,
     /// Lock this before `site_table`.
     directory: Mutex<Directory>,
@@ -161,7 +161,7 @@ impl Hub {
         let (sender, arrivals) = mpsc::channel(ARRIVALS_MAX);
         let (deny, denials) = mpsc::channel(ARRIVALS_MAX);
         let feed = node.store.feed().read_from_now();
-        let hub = Self(Arc::new(Shared {
+        let hub = Self(Arc::new(HubShared {
             directory: Directory::load(&node.store).into(),
             downloads: Downloads::new(node.clock.clone()),
             node,

@@ -41,7 +41,7 @@ use super::{HANDOVER_POLL, LinkError, send};
 use crate::lanes::Lane;
 use crate::peer::{HubDialer, Stream, StreamKind};
 use connection::Connection;
-use demand::{Demand, Token, token_of};
+use demand::{Demand, token_of};
 use downloads::Downloads;
 use kvs_core::model::member::SyncResult;
 use kvs_core::model::{HubAddress, Key, NodeId, Timestamp};
@@ -109,9 +109,9 @@ pub struct Uplink {
 
 /// A handle to this site's connection. Cheap to clone.
 #[derive(Clone)]
-pub struct Site(Arc<Shared>);
+pub struct Site(Arc<SiteShared>);
 
-struct Shared {
+struct SiteShared {
     node: SiteParts,
     join_hash: [u8; 32],
     /// See [`Hello::process`](kvs_core::proto::site::Hello::process).
@@ -168,7 +168,7 @@ impl Site {
         node.metrics.syncing.set(i64::from(*node.syncing.borrow()));
         let faults = watch::Sender::default();
         let (state, progress) = (state.into(), Notify::new());
-        let site = Self(Arc::new(Shared { node, join_hash, process, faults, state, progress }));
+        let site = Self(Arc::new(SiteShared { node, join_hash, process, faults, state, progress }));
         (site.clone(), SiteRunner(site))
     }
 

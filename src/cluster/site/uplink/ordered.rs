@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
 use super::connection::{Connection, Requests, Work};
-use super::push::{FIRST_FRAME_BYTES, WINDOW_BYTES};
+use super::push::{FIRST_FRAME_BYTES, WINDOW_BYTES, is_ordered};
 use super::unit::{NotStored, SentUnit, send_staged};
 use crate::lanes::Lane;
 use crate::pacing::Backoff;
@@ -25,11 +25,6 @@ use kvs_store::{Attempt, Cut, SendQueue, Taken, Unit};
 
 /// The longest pause between two attempts.
 const RETRY_MAX: Duration = Duration::from_secs(900);
-
-/// Whether the writes of this key begin in the ordered queue. Statuses and reports overtake it.
-pub(super) fn is_ordered(key: &Key) -> bool {
-    !key.is_internal()
-}
 
 /// Tells the senders of each new write.
 pub(super) async fn watch_writes(

@@ -5,8 +5,8 @@
 //! outbox.
 
 use super::connection::Connection;
-use super::ordered::is_ordered;
 use super::pacer::SyncError;
+use super::push::is_ordered;
 use super::searches::Search;
 use super::session::Session;
 use crate::lanes::{Lane, hash_and_size};

@@ -4,7 +4,6 @@
 use std::collections::VecDeque;
 
 use super::connection::{Connection, Requests, Work};
-use super::ordered::is_ordered;
 use crate::lanes::{Lane, hash_and_size};
 use crate::peer::printable;
 use crate::site::queue::KeyQueue;
@@ -45,6 +44,11 @@ impl Backlog {
             Self::Values(lane) => work.to_upload[lane].is_ready(),
         }
     }
+}
+
+/// Whether the writes of this key begin in the ordered queue. Statuses and reports overtake it.
+pub(super) fn is_ordered(key: &Key) -> bool {
+    !key.is_internal()
 }
 
 /// Sends the current records of the keys in a queue.

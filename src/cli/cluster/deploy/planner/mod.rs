@@ -4,11 +4,14 @@
 //! changing anything, they *claim* the hosts by recording the plan's id there, which makes an
 //! earlier command that is still running fail at its next step.
 //!
-//! [`nodes`] has the commands that start and stop nodes, and [`credentials`] has the other
-//! commands. No step depends on what an earlier run has done, so any command can be run again.
+//! The commands are in [`nodes`], [`remove`], [`backup`] and [`credentials`].
+//! No step depends on what an earlier run has done, so any command can be run again.
 
+mod backup;
 mod credentials;
 mod nodes;
+mod remove;
+mod voters;
 
 use uuid::Uuid;
 

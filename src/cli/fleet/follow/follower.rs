@@ -1,175 +1,51 @@
-//! The `follow` command, which keeps a directory at a prefix's latest complete, working version.
+//! Brings the directory to each new apply, and reports what has become of it.
 
 use std::ops::ControlFlow;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use clap::Args;
 use futures_util::future::select_all;
-use reqwest::Method;
 use serde_json::json;
-use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::signal::unix::Signal;
 use tokio::time::{Instant, sleep};
 
-use super::attempt::{Attempt, RETRY_MAX, RETRY_MIN};
-use super::layers::{self, Apply, Layer, incomplete_error};
-use super::ownership::{Trust, UNSAFE};
-use super::report::{Reporter, general_failure};
-use super::versions::{Files, Versions, first_altered};
-use super::{failure, hash_of, hook, key_of, parse_prefix, read_file, read_head};
-use crate::client::{Client, ClientOptions, NodeRequest, prefix_path};
+use super::ERROR_PAUSE;
+use super::options::Follow;
+use crate::client::{Client, ClientOptions};
 use crate::error::{CliError, Result};
+use crate::fleet::attempt::{Attempt, RETRY_MAX, RETRY_MIN};
+use crate::fleet::layers::{self, Apply, Layer, incomplete_error};
+use crate::fleet::ownership::UNSAFE;
+use crate::fleet::report::general_failure;
+use crate::fleet::versions::{Files, Versions, first_altered};
+use crate::fleet::{failure, hash_of, hook, key_of, read_file};
 use crate::notice;
 use crate::output::Output;
 use crate::output::envelope::abbreviate;
-use crate::words::parse_duration;
 use kvs_client::api::Cluster;
-use kvs_client::api::manifest::{FollowerReport, HEARTBEAT, NAME_CHARS_MAX};
+use kvs_client::api::code::Code;
+use kvs_client::api::manifest::{FollowerReport, NAME_CHARS_MAX};
 use kvs_client::api::rollout::AppliedManifest;
-use kvs_core::model::site::covers;
 use kvs_core::model::{Key, Prefix};
 use kvs_runtime::clock::Clock;
 
-/// The pause after a request has failed.
-const ERROR_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a change, since the other keys of an apply are usually just behind it.
 const POLL_PAUSE: Duration = Duration::from_millis(50);
 /// How often the files and the report are checked while nothing changes.
 const IDLE_WAIT: Duration = Duration::from_secs(20);
-
 const USE_A_COPY: &str = "have the reload give your program a copy of the files in another \
                           directory, or pass --trust-writers if that user may run any command as the \
                           follower's user";
+
 const NO_FILES: &str = "the follower has not installed these files yet";
 const INTERRUPTED: &str = "the follower was killed during the check or the reload; make sure that \
                            these commands neither stop the follower nor reboot the machine";
 
-const AFTER_HELP: &str = r#"Example:
-  kvs follow config/nginx /srv/nginx --check 'nginx -t -c "$PWD/nginx.conf"' \
-    --reload 'systemctl reload-or-restart nginx'
-
-Point your program at DIR/current. Once all files of a `kvs apply` have arrived, they are written to
-a new directory and checked. Then that symlink is switched, and the program is reloaded. If the
-reload fails, the last good files are put back and reloaded. Both commands run in a shell, in the
-directory of the version that is being checked or loaded. The follower accepts only an apply that
-was sent to a member, so the clients of a site cannot choose the files.
-
-With --overlay, the directory has the files of both prefixes, and the overlay's file wins if both have
-the same name. The follower waits until both are complete, checks and loads them together, and writes
-a status for each. Use this for the files that differ from site to site. The overlay should be a
-prefix that only this site may read, and that the site may not write.
-
-No other user may own or be able to write to DIR or a directory above it, unless you pass
---trust-writers. If a file is edited or deleted there, the follower only reports a warning. The next
-version replaces the file, and so does `kvs apply --restore`. A program that rewrites its own
-settings should work on a copy.
-
-On a site, the follower writes its status for `kvs rollout` to a folder that no other site can read
-or write. If the follower uses a token, that needs the scope write:.kvs-rollout. Run only one
-follower for each prefix on a site. If a follower stops, the site's health shows a problem, unless
-the follower ran with --once.
-
-The follower keeps retrying if it cannot use DIR, if its node is down, or if the node refuses the
-token. It reads --token-file again for each attempt."#;
-
-#[derive(Debug, Args)]
-#[command(after_help = AFTER_HELP)]
-pub(crate) struct Follow {
-    /// A prefix that `kvs apply` writes
-    #[arg(value_parser = parse_prefix)]
-    prefix: Prefix,
-    /// The directory to keep up to date. The files appear in DIR/current
-    dir: PathBuf,
-    /// A second prefix that `kvs apply` writes, whose files are added to those of PREFIX or replace
-    /// them
-    #[arg(long, value_name = "PREFIX2", env = "KVS_OVERLAY", value_parser = parse_overlay)]
-    overlay: Option<Prefix>,
-    /// A command that must accept the new files before they are used
-    #[arg(long, value_name = "COMMAND")]
-    check: Option<String>,
-    /// A command that makes your program use DIR/current
-    #[arg(long, value_name = "COMMAND")]
-    reload: Option<String>,
-    /// Kill a command after this long, and count it as failed
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_duration)]
-    timeout: Duration,
-    /// Write the follower's status for PREFIX to this key as well
-    #[arg(long, value_name = "KEY", value_parser = Key::parse)]
-    report: Option<Key>,
-    /// Update once and exit. The exit status is 0 only if the version that the node has is now in
-    /// use
-    #[arg(long)]
-    once: bool,
-    /// Refuse an http:// URL. While the node is down, any user of its machine could listen on its
-    /// port and supply the files
-    #[arg(long)]
-    no_plain_http: bool,
-    /// Use DIR even if other users own it or can write to it, as with a Kubernetes `emptyDir` or a
-    /// team's directory. Any of them can then run any command as the follower's user
-    #[arg(long)]
-    trust_writers: bool,
-}
-
-/// An empty value means no overlay, so that one template can write the settings of every site.
-fn parse_overlay(text: &str) -> Result<Prefix, String> {
-    if text.is_empty() { Ok(Prefix::all()) } else { parse_prefix(text) }
-}
-
-impl Follow {
-    fn overlay(&self) -> Option<&Prefix> {
-        self.overlay.as_ref().filter(|it| !it.as_str().is_empty())
-    }
-
-    fn trust(&self) -> Trust {
-        if self.trust_writers { Trust::Writers } else { Trust::Owner }
-    }
-
-    /// The common prefix, and then the overlay.
-    fn prefixes(&self) -> Vec<&Prefix> {
-        std::iter::once(&self.prefix).chain(self.overlay()).collect()
-    }
-
-    fn layers(&self) -> Vec<Layer<'_>> {
-        let layer = |prefix| {
-            let is_overlay = prefix != &self.prefix;
-            let copy = self.report.as_ref().filter(|_| !is_overlay);
-            Layer::new(prefix, Reporter::new(prefix, is_overlay, copy))
-        };
-        self.prefixes().into_iter().map(layer).collect()
-    }
-
-    fn check_prefixes(&self) -> Result {
-        let (common, all) = (self.prefix.as_str(), self.prefixes());
-        if self
-            .overlay()
-            .map(Prefix::as_str)
-            .is_some_and(|it| covers(it, common) || covers(common, it))
-        {
-            return Err(CliError::usage(
-                "choose a prefix for --overlay that is neither inside PREFIX nor contains it",
-            ));
-        }
-        let is_unfit = |key: &Key| key.is_strong() || all.iter().any(|it| it.covers(key));
-        if self.report.as_ref().is_some_and(is_unfit) {
-            return Err(CliError::usage(
-                "choose a key for --report outside the prefix and strong/",
-            ));
-        }
-        Ok(())
-    }
-
-    fn settings_hash(&self) -> String {
-        let prefixes: Vec<_> = self.prefixes().into_iter().map(Prefix::as_str).collect();
-        let all = json!([prefixes, self.check, self.reload, self.timeout]);
-        hash_of(all.to_string().as_bytes())
-    }
-}
-
-struct Follower<'a> {
+pub(super) struct Follower<'a> {
     args: &'a Follow,
-    client: Client,
+    pub client: Client,
     versions: Versions,
-    layers: Vec<Layer<'a>>,
+    pub layers: Vec<Layer<'a>>,
     /// The first layer that was not whole at the last update.
     waiting_for: Option<usize>,
     /// What an earlier process has left unfinished.
@@ -188,134 +64,9 @@ struct Running {
     is_copied: bool,
 }
 
-pub(crate) async fn follow(
-    connection: &ClientOptions,
-    args: &Follow,
-    out: &mut Output<'_>,
-) -> Result {
-    args.check_prefixes()?;
-    let urls = connection.urls()?;
-    if args.no_plain_http
-        && let Some(url) = urls.iter().find(|url| url.to_ascii_lowercase().starts_with("http:"))
-    {
-        return Err(CliError::Usage(format!(
-            "anyone could answer at {url}, and choose the files; remove KVS_URL from the follower's \
-             settings to use the node's socket, or use an https:// URL"
-        )));
-    }
-    // The default must not change from the socket to TCP when the client is opened again.
-    let connection = &ClientOptions { url: Some(urls.join(",")), ..connection.clone() };
-    let client = Client::open(connection)?;
-    if !args.once {
-        return keep_following(connection, client.wait_if_busy(false), args, out).await;
-    }
-    let versions =
-        Versions::open(&args.dir, args.trust())?.ok_or_else(|| in_use_error(&args.dir))?;
-    let mut follower = Follower::start(args, client, versions, out).await;
-    if let Err(error) = follower.update(out).await {
-        // One layer may have to say that the other holds it up.
-        let _ = follower.send_reports().await;
-        return Err(error);
-    }
-    follower.check_files();
-    match follower.send_reports().await {
-        Err(error) if error.code() == "cannot_report" => notice(&error.to_string()),
-        sent => sent?,
-    }
-    if follower.layers.iter().all(|it| it.report.as_ref().is_some_and(|it| it.error.is_none())) {
-        Ok(())
-    } else {
-        Err(CliError::Exit(1))
-    }
-}
-
-/// Follows whenever the directory can be used, and otherwise reports why not.
-async fn keep_following(
-    connection: &ClientOptions,
-    mut client: Client,
-    args: &Follow,
-    out: &mut Output<'_>,
-) -> Result {
-    // SIGTERM lets an update finish. Any other end is treated like a power cut.
-    let mut stop = signal(SignalKind::terminate()).map_err(CliError::usage)?;
-    // Writing and syncing a large version keeps this thread busy for longer than a site waits.
-    for prefix in args.prefixes() {
-        let (options, prefix) = (connection.clone(), prefix.clone());
-        std::thread::Builder::new()
-            .spawn(move || crate::block_on(send_heartbeats(&options, &prefix)))
-            .map_err(CliError::usage)?;
-    }
-    let mut layers = args.layers();
-    let (mut last_problem, mut was_unsafe) = (String::new(), false);
-    loop {
-        let opened = match Versions::open(&args.dir, args.trust()) {
-            Ok(Some(versions)) if was_unsafe => versions.invalidate_all().map(|()| Some(versions)),
-            opened => opened,
-        };
-        match opened {
-            // The report is the other follower's.
-            Ok(None) => return Err(in_use_error(&args.dir)),
-            Ok(Some(versions)) => {
-                let mut follower = Follower::start(args, client, versions, out).await;
-                if follower.run(connection, &mut stop, out).await.is_break() {
-                    return Ok(());
-                }
-                (client, layers) = (follower.client, follower.layers);
-                (last_problem, was_unsafe) = (String::new(), false);
-            }
-            Err(error) => {
-                was_unsafe |= error.code() == UNSAFE;
-                if last_problem != error.to_string() {
-                    last_problem = error.to_string();
-                    notice(&format!("waiting: {error}"));
-                }
-                let report = async {
-                    if report_refusal(&client, &mut layers, &error).await.is_err()
-                        && let Ok(reopened) = Client::open(connection)
-                    {
-                        client = reopened.wait_if_busy(false);
-                    }
-                    sleep(RETRY_MIN).await;
-                };
-                tokio::select! {
-                    biased;
-                    _ = stop.recv() => return Ok(()),
-                    () = report => {}
-                }
-            }
-        }
-    }
-}
-
-/// Fails the node's apply, so that a pipeline does not wait for it in vain.
-async fn report_refusal(client: &Client, layers: &mut [Layer<'_>], error: &CliError) -> Result {
-    let mut sent = Ok(());
-    for Layer { prefix, reporter, .. } in layers {
-        let mut report = general_failure(error.to_string());
-        if let Ok(Some(stored)) = read_head(client, prefix).await {
-            (report.manifest, report.label) =
-                (stored.uuid, abbreviate(&stored.head.label, NAME_CHARS_MAX));
-        }
-        sent = sent.and(reporter.send(client, &report).await);
-    }
-    sent
-}
-
-async fn send_heartbeats(connection: &ClientOptions, prefix: &Prefix) -> Result {
-    let mut client = Client::open(connection)?;
-    loop {
-        let request = NodeRequest::for_this_node(Method::POST, &prefix_path("rollout", prefix));
-        // The follower says what is wrong with its node.
-        if client.fetch(request, HEARTBEAT).await.is_err() {
-            client = Client::open(connection).unwrap_or(client);
-        }
-        sleep(HEARTBEAT).await;
-    }
-}
-
 impl<'a> Follower<'a> {
     /// Takes over from the process that last used the directory.
-    async fn start(
+    pub(super) async fn start(
         args: &'a Follow,
         client: Client,
         versions: Versions,
@@ -363,7 +114,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Breaks when it is told to `stop`, and continues when the directory has to be opened again.
-    async fn run(
+    pub(super) async fn run(
         &mut self,
         connection: &ClientOptions,
         stop: &mut Signal,
@@ -427,7 +178,7 @@ impl<'a> Follower<'a> {
     fn report_no_files(&mut self, error: &CliError) {
         let is_lasting = error.code() == "no_manifest" || error.status() == Some(403);
         // A renewed token may lack the `read` scope. The site still accepts its heartbeats.
-        let has_lost_access = error.code() == "forbidden";
+        let has_lost_access = error.is(Code::Forbidden);
         for Layer { report, .. } in &mut self.layers {
             if has_lost_access || report.as_ref().map_or(is_lasting, |it| it.manifest.is_nil()) {
                 (self.retry, self.running) = (None, None);
@@ -475,7 +226,7 @@ impl<'a> Follower<'a> {
 
     /// Reports if the files in use have been opened to another user, or edited. Undoing an edit would
     /// restart a program that rewrites its own settings for ever.
-    fn check_files(&mut self) {
+    pub(super) fn check_files(&mut self) {
         let Some(running) = &mut self.running else { return };
         let mut reports: Vec<_> = self.layers.iter_mut().flat_map(|it| &mut it.report).collect();
         let current = self.versions.current().unwrap_or_default();
@@ -528,7 +279,7 @@ impl<'a> Follower<'a> {
     }
 
     /// Tries the node's version if it is whole and new. The outcome goes into the layers' reports.
-    async fn update(&mut self, out: &mut Output<'_>) -> Result {
+    pub(super) async fn update(&mut self, out: &mut Output<'_>) -> Result {
         let applies = self.read_applies().await?;
         let manifests: Vec<_> = applies.iter().map(|it| it.manifest.clone()).collect();
         let uuids = || manifests.iter().map(|it| it.uuid);
@@ -737,7 +488,7 @@ impl<'a> Follower<'a> {
         self.activate(&good).await.map(|()| true)
     }
 
-    async fn send_reports(&mut self) -> Result {
+    pub(super) async fn send_reports(&mut self) -> Result {
         let mut sent = Ok(());
         for layer in &mut self.layers {
             sent = sent.and(layer.send_report(&self.client).await);
@@ -746,7 +497,7 @@ impl<'a> Follower<'a> {
     }
 }
 
-fn in_use_error(dir: &Path) -> CliError {
+pub(super) fn in_use_error(dir: &Path) -> CliError {
     CliError::Usage(format!(
         "another `kvs follow` is using {}; stop it, or choose another directory",
         dir.display()
