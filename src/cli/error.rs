@@ -11,7 +11,7 @@ use uuid::Uuid;
 use super::words::count;
 use kvs_client::Error;
 use kvs_client::api::Problem;
-use kvs_client::api::code::UUID_FORGOTTEN;
+use kvs_client::api::code::{Code, UUID_FORGOTTEN};
 use kvs_runtime::config::ConfigError;
 use kvs_server::node::NodeError;
 
@@ -114,6 +114,11 @@ impl CliError {
 
     pub(crate) fn context(self, message: impl FnOnce(&Self) -> String) -> Self {
         Self::Context { message: message(&self), cause: Box::new(self) }
+    }
+
+    /// Whether a node has rejected the request with this code.
+    pub(crate) fn is(&self, code: Code) -> bool {
+        self.code() == code.info().name
     }
 
     /// Returns the HTTP status if the node rejected the request.

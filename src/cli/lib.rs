@@ -40,7 +40,7 @@ use tokio::runtime::Builder;
 
 use self::client::{Client, ClientOptions, CopiesOption};
 use self::cluster::init::{self, ClusterCommand};
-use self::cluster::{backup, deploy, manage, quorum, site, ui};
+use self::cluster::{backup, deploy, manage, quorum, site, status, ui};
 pub use self::data::lines;
 use self::data::listing::{self, ConsistencyOption, PrefixArg};
 use self::data::write::WaitOption;
@@ -518,10 +518,10 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Follow(command) => block_on(follow::follow(&connection, &command, out)),
         Command::Rollout(command) => block_on(rollout::rollout(&open()?, &command, out)),
         Command::Status { health: None } => {
-            block_on(manage::status(&open()?.wait_if_busy(false), out))
+            block_on(status::status(&open()?.wait_if_busy(false), out))
         }
-        Command::Status { health: Some(state) } => block_on(manage::health(&open()?, &state, out)),
-        Command::Members => block_on(manage::members(&open()?, out)),
+        Command::Status { health: Some(state) } => block_on(status::health(&open()?, &state, out)),
+        Command::Members => block_on(status::members(&open()?, out)),
         Command::Site(command) => block_on(site::site(&open()?, command, out)),
         Command::Ui => block_on(ui::ui(&Client::open(&connection.for_browser()?)?, out)),
         Command::Quorum(command) => block_on(quorum::quorum(&open()?, command, out)),
@@ -529,7 +529,7 @@ fn dispatch(arguments: Arguments, out: &mut Output<'_>) -> Result {
         Command::Mode { mode } => block_on(manage::mode(&open()?, mode.as_deref(), out)),
         Command::Leave { name, force } => block_on(manage::leave(&open()?, &name, force, out)),
         Command::Import(command) => {
-            block_on(import::import(&open()?.wait_if_busy(false), &command, &Clock::system(), out))
+            block_on(import::import(&open()?, &command, &Clock::system(), out))
         }
         Command::Export(export::Export { under, at, from, votes }) => match from {
             Some(dir) => export::export_dir(&dir, &under.prefix, votes, Clock::system().now(), out),

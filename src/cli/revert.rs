@@ -17,6 +17,7 @@ use crate::notice;
 use crate::output::envelope::Keyed;
 use crate::output::{Output, ask};
 use crate::words::{count, name_some, parse_time};
+use kvs_client::api::code::Code;
 use kvs_client::api::manifest::is_head;
 use kvs_client::api::past::DiffItem;
 use kvs_core::model::{Key, Prefix, Timestamp, quoted};
@@ -264,7 +265,7 @@ async fn unknown_error(client: &Client, args: &Revert, keys: &[Key]) -> CliError
     // Unlike a diff, a refused scan says how far back the node can answer for all keys.
     let scan = format!("{}?at={}", prefix_path("scan", &args.prefix), args.to.rfc3339());
     let refusal = client.send(NodeRequest::get(&scan).header(ACCEPT, NDJSON)).await.err();
-    let error = refusal.filter(|error| error.code() == "past_unknown").unwrap_or_else(|| {
+    let error = refusal.filter(|error| error.is(Code::PastUnknown)).unwrap_or_else(|| {
         let message = format!("this node does not know the past of {}", name_some(keys));
         CliError::Failed { code: "past_unknown", message }
     });

@@ -4,14 +4,12 @@
 //! size, and the command then sends a request for each key.
 
 use reqwest::Method;
-use reqwest::header::CONTENT_TYPE;
-use serde::Serialize;
 use uuid::Uuid;
 
 use super::{Client, NodeRequest, RESPONSE_TIMEOUT};
 use crate::error::{CliError, Result};
-use kvs_client::api::batch::{BatchOutcome, BatchResult};
-use kvs_core::model::{ContentType, Key};
+use kvs_client::api::batch::{BatchBody, BatchOperation, BatchOutcome, BatchResult};
+use kvs_core::model::Key;
 
 /// The most operations in one batch.
 pub(crate) const BATCH_KEYS_MAX: usize = 1000;
@@ -19,19 +17,14 @@ pub(crate) const BATCH_KEYS_MAX: usize = 1000;
 /// One result for each operation, or `None` if the batch was refused and has had no effect.
 pub(crate) type BatchResults = Option<Vec<BatchResult<'static>>>;
 
-#[derive(Serialize)]
-#[serde(rename_all = "lowercase")]
-enum Operation<'a> {
-    Get { key: &'a Key },
-    Delete { key: &'a Key },
-}
-
 impl Client {
     /// Reads the `keys`. If `is_exact`, the envelopes preserve every byte of the values.
     pub(crate) async fn get_batch(&self, keys: &[Key], is_exact: bool) -> Result<BatchResults> {
         let request = NodeRequest::post_read(if is_exact { "/batch?exact=true" } else { "/batch" });
-        let operations: Vec<_> = keys.iter().map(|key| Operation::Get { key }).collect();
-        self.fetch_batch(request, &operations, keys).await
+        let get =
+            |key: &Key| BatchOperation { get: Some(key.as_str().into()), ..Default::default() };
+        let operations = keys.iter().map(get).collect();
+        self.fetch_batch(request.json(&BatchBody { operations }), keys).await
     }
 
     /// Deletes the `keys`. Also returns whether the deletes have the copies that were asked for.
@@ -41,21 +34,22 @@ impl Client {
         uuid: Option<Uuid>,
     ) -> Result<(BatchResults, Result)> {
         let request = NodeRequest::write(Method::POST, "/batch").needs_uuid(true).uuid(uuid);
-        let operations: Vec<_> = keys.iter().map(|key| Operation::Delete { key }).collect();
-        let sent = self.send(with_operations(request, &operations)).await;
+        let delete =
+            |key: &Key| BatchOperation { delete: Some(key.as_str().into()), ..Default::default() };
+        let operations = keys.iter().map(delete).collect();
+        let sent = self.send(request.json(&BatchBody { operations })).await;
         let Some(response) = unless_refused(sent)? else { return Ok((None, Ok(()))) };
         let (body, copied) = self.finish_write(response).await?;
         Ok((Some(self.parse_results(&body, keys)?), copied))
     }
 
-    /// Sends the `operations`, whose keys are the `keys`.
+    /// Sends a batch whose operations are about the `keys`.
     pub(crate) async fn fetch_batch(
         &self,
         request: NodeRequest,
-        operations: &[impl Serialize],
         keys: &[Key],
     ) -> Result<BatchResults> {
-        let fetched = self.fetch(with_operations(request, operations), RESPONSE_TIMEOUT).await;
+        let fetched = self.fetch(request, RESPONSE_TIMEOUT).await;
         unless_refused(fetched)?.map(|body| self.parse_results(&body, keys)).transpose()
     }
 
@@ -79,15 +73,6 @@ impl Client {
             _ => self.bad_response("it has the result of another operation"),
         }
     }
-}
-
-fn with_operations(request: NodeRequest, operations: &[impl Serialize]) -> NodeRequest {
-    #[derive(Serialize)]
-    struct Body<'a, T> {
-        operations: &'a [T],
-    }
-    let body = serde_json::to_vec(&Body { operations }).unwrap_or_default();
-    request.header(CONTENT_TYPE, ContentType::json().as_str()).body(body)
 }
 
 fn unless_refused<T>(sent: Result<T>) -> Result<Option<T>> {

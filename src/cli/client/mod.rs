@@ -5,7 +5,6 @@ mod batch;
 mod copies;
 mod options;
 mod rejection;
-pub(crate) mod retry;
 mod trust;
 
 use std::path::PathBuf;
@@ -101,6 +100,14 @@ impl Client {
     /// Like [`Self::get`], for what only the node in use can answer.
     pub(crate) async fn get_from_this_node(&self, path: &str) -> Result<Vec<u8>> {
         self.fetch(NodeRequest::for_this_node(Method::GET, path), RESPONSE_TIMEOUT).await
+    }
+
+    /// Sends a transaction to the node in use. Each attempt has the same uuid, so a retry gets the
+    /// first outcome, and does not mistake its own writes for someone else's.
+    pub(crate) async fn send_txn(&self, body: Vec<u8>) -> Result<Vec<u8>> {
+        let request = NodeRequest::write_here(Method::POST, "/txn");
+        let request = request.header(CONTENT_TYPE, ContentType::json().as_str()).body(body);
+        self.fetch(request, LONG_TIMEOUT).await
     }
 
     /// Reads the next chunk of the body, or `None` at the end. `so_far` describes the progress for

@@ -8,6 +8,7 @@ use crate::client::{Client, LONG_TIMEOUT, NodeRequest};
 use crate::error::Result;
 use crate::output::{Grid, Output, printable};
 use crate::words::api_name;
+use kvs_client::api::code::Code;
 use kvs_client::api::request::QuorumBody;
 use kvs_client::api::{QuorumStatus, VoterState};
 
@@ -133,7 +134,7 @@ async fn fetch_status(client: &Client) -> Result<QuorumStatus> {
 pub(crate) async fn summary(client: &Client) -> (String, bool) {
     let status = match fetch_status(client).await {
         Ok(status) => status,
-        Err(error) if error.code() == "feature_disabled" => {
+        Err(error) if error.is(Code::FeatureDisabled) => {
             return ("none yet; strong keys need `kvs quorum init`".to_owned(), false);
         }
         Err(error) => return (format!("unknown: {error}"), true),
@@ -168,7 +169,7 @@ pub(crate) async fn retirement_warning(client: &Client, name: &str) -> Option<St
 /// than three voters, that cannot be avoided.
 pub(crate) async fn why_needed(client: &Client, name: &str) -> Result<Option<String>> {
     let status = match fetch_status(client).await {
-        Err(error) if error.code() == "feature_disabled" => return Ok(None),
+        Err(error) if error.is(Code::FeatureDisabled) => return Ok(None),
         status => status?,
     };
     let votes = status.voters.iter().any(|it| it.name == name && it.state == VoterState::Voting);

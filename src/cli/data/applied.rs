@@ -2,6 +2,7 @@
 
 use crate::client::{Client, key_path};
 use crate::error::Result;
+use kvs_client::api::code::Code;
 use kvs_client::api::manifest::{MANIFEST_HEAD, REPORT_FOLDER, is_head};
 use kvs_core::model::{Key, Prefix, Timestamp};
 
@@ -29,7 +30,7 @@ pub(crate) async fn applied_above(
         for query in std::iter::once("").chain(past.as_deref()) {
             match client.get(&(key_path("kv", &head) + query)).await {
                 Err(error) if matches!(error.status(), Some(401 | 403 | 404)) => {}
-                Err(error) if error.code() != "past_unknown" => return Err(error),
+                Err(error) if !error.is(Code::PastUnknown) => return Err(error),
                 _ => return Ok(prefix_of_head(&head)),
             }
         }

@@ -102,11 +102,6 @@ pub(crate) async fn cas(client: &Client, args: Cas, out: &mut Output<'_>) -> Res
     warn_if_written(swap.send(client, &key, wait, verb, out).await, warning)
 }
 
-/// Expects the version with this UUID, or a missing key if `uuid` is `None`.
-pub(crate) fn expect_version(uuid: Option<Uuid>) -> ExpectedBody<'static> {
-    ExpectedBody { absent: uuid.is_none(), uuid, ..ExpectedBody::default() }
-}
-
 pub(crate) struct OwnedSwap(pub SwapBody<'static>);
 
 impl OwnedSwap {

@@ -3,18 +3,17 @@
 
 use std::collections::VecDeque;
 
-use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::lines::{ImportLine, ImportedLifetime};
-use crate::client::retry::send_txn;
 use crate::client::{Client, prefix_path};
 use crate::error::{CliError, Result};
 use crate::output::envelope::preview;
 use crate::output::{Counter, Output, format_size, printable};
 use crate::words::{count, name_some};
+use kvs_client::api::TxnOutcome;
 use kvs_client::api::past::DiffPage;
-use kvs_client::api::{Base64, TxnOutcome};
+use kvs_client::api::request::{CompareBody, OperationBody, TxnBody};
 use kvs_core::model::{Key, Prefix, quoted};
 use kvs_runtime::clock::Clock;
 
@@ -64,22 +63,10 @@ impl Change {
         format!("{key} ({size}{expiry})  {}", shown.unwrap_or_default()).trim_end().to_owned()
     }
 
-    fn operation(&self, clock: &Clock) -> Value {
-        let key = &self.key;
+    fn operation(&self, clock: &Clock) -> OperationBody<'_> {
         // The value may have expired while the user was reading the preview.
-        let alive = self.new.as_ref().and_then(|new| Some((new, new.life.remaining(clock).ok()?)));
-        let Some((ImportLine { content_type, value, .. }, ttl)) = alive else {
-            return json!({ "delete": { "key": key } });
-        };
-        let data = Base64(value.as_ref().into());
-        match ttl {
-            None => {
-                json!({ "put": { "key": key, "content_type": content_type, "data_base64": data } })
-            }
-            Some(ttl) => json!({
-                "put": { "key": key, "content_type": content_type, "data_base64": data, "ttl": ttl }
-            }),
-        }
+        let put = self.new.as_ref().and_then(|new| Some(new.put(new.life.remaining(clock).ok()?)));
+        put.map_or_else(|| OperationBody::delete(self.key.as_str()), OperationBody::from)
     }
 }
 
@@ -228,20 +215,14 @@ async fn send(
     clock: &Clock,
 ) -> Result<Vec<u32>> {
     let (compare, success): (Vec<_>, Vec<_>) =
-        batch.map(|it| (comparison(&it.key, it.old), it.operation(clock))).unzip();
-    let body = json!({ "compare": compare, "success": success }).to_string();
-    let response = send_txn(client, body.into()).await?;
+        batch.map(|it| (CompareBody::version(&it.key, it.old), it.operation(clock))).unzip();
+    let body = TxnBody { compare, success, ..TxnBody::default() };
+    let response = client.send_txn(serde_json::to_vec(&body).unwrap_or_default()).await?;
     let TxnOutcome { succeeded, failed, .. } = client.parse(&response)?;
     if succeeded != failed.is_empty() {
         return Err(client.bad_response("the transaction's outcome contradicts itself"));
     }
     Ok(failed)
-}
-
-/// A transaction's condition that `key` has this version, or does not exist.
-pub(crate) fn comparison(key: &Key, version: Option<Uuid>) -> Value {
-    let expected = version.map_or(json!({ "absent": true }), |uuid| json!({ "uuid": uuid }));
-    json!({ "key": key, "expected": expected })
 }
 
 #[cfg(test)]

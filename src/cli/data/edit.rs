@@ -14,6 +14,7 @@ use super::write::{WaitOption, decode_json, guess_type, send_write, with_charset
 use crate::client::{Client, NodeRequest, content_type, header_text, key_path};
 use crate::error::{CliError, Result};
 use crate::output::{Output, printable};
+use kvs_client::api::code::Code;
 use kvs_core::model::{ContentType, Key, json, quoted, text};
 
 pub(crate) const AFTER_HELP: &str = "\
@@ -93,7 +94,7 @@ async fn fetch_value(client: &Client, key: &Key) -> Result<Opened> {
             let content_type = content_type(&response);
             Ok(Opened { value: client.read_value(response).await?, content_type, tag })
         }
-        Err(error) if error.code() == "key_not_found" => {
+        Err(error) if error.is(Code::KeyNotFound) => {
             Ok(Opened { value: Vec::new(), content_type: None, tag: None })
         }
         Err(error) => Err(error),

@@ -18,7 +18,7 @@ use kvs_core::model::{Key, Prefix, Timestamp};
 use kvs_server::envelope::{self, ContentForm};
 use kvs_store::backup::Backup;
 use kvs_store::engine::Engine;
-use kvs_store::rocks::{DATABASE_DIR, Rocks};
+use kvs_store::rocks::{Rocks, database_dir};
 use kvs_store::{Damage, StorageError, visit_values, visit_votes};
 
 /// Problems beyond this number are counted but not listed.
@@ -58,8 +58,8 @@ pub(crate) struct Export {
 fn salvage(dir: &Path) -> Result<(Box<dyn Engine>, TempDir)> {
     let scratch = TempDir::with_prefix("kvs-export-")
         .map_err(CliError::file("create a directory in", &std::env::temp_dir()))?;
-    let engine =
-        Rocks::salvage(&dir.join(DATABASE_DIR), &scratch.path().join("db"), verify::SETTINGS);
+    let database = database_dir(dir).map_err(CliError::usage)?;
+    let engine = Rocks::salvage(&database, &scratch.path().join("db"), verify::SETTINGS);
     Ok((engine.map_err(CliError::usage)?, scratch))
 }
 

@@ -8,7 +8,7 @@ use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
 use super::applied::applied_above;
-use super::cas::{OwnedSwap, expect_version};
+use super::cas::OwnedSwap;
 use super::changes::revert_command;
 use super::write::{WaitOption, parse_id};
 use crate::client::{Client, NodeRequest, key_path};
@@ -16,6 +16,7 @@ use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::envelope::{or_dash, preview, preview_chars, short_time, value};
 use crate::output::{Grid, Output, format_size};
+use kvs_client::api::request::ExpectedBody;
 use kvs_client::api::{self, RevisionBody};
 use kvs_core::model::{ContentType, Key, quoted};
 
@@ -175,7 +176,7 @@ async fn restore(
     }
     let latest = revisions.first().filter(|revision| !revision.deleted);
     let current = latest.filter(|revision| revision.outcome == "current");
-    let expected = expect_version(current.map(|revision| revision.uuid));
+    let expected = ExpectedBody::version(current.map(|revision| revision.uuid));
     let response = client.send(NodeRequest::get(&revision_path(key, uuid))).await?;
     let content_type = match response.headers().get(CONTENT_TYPE) {
         Some(value) => value.to_str().ok().and_then(|text| ContentType::parse(text).ok()),

@@ -15,6 +15,7 @@ use serde_json::value::RawValue;
 use super::write::TtlOption;
 use crate::error::Result;
 use crate::output::envelope::EnvelopeExt as _;
+use kvs_client::api::request::PutBody;
 use kvs_client::api::{EndLine, Envelope, present};
 use kvs_core::model::duration::{DURATION_MAX, DURATION_MIN};
 use kvs_core::model::{ContentType, Key, Timestamp, nearest_name};
@@ -61,6 +62,18 @@ impl ImportedLifetime {
                 left => Ok(Some(TtlOption::For(left.min(DURATION_MAX)))),
             },
         }
+    }
+
+    /// The TTL for a write that has begun. If the record has expired since, the write ends at once.
+    pub(crate) fn ttl(self, clock: &Clock) -> Option<TtlOption> {
+        self.remaining(clock).unwrap_or(Some(TtlOption::For(DURATION_MIN)))
+    }
+}
+
+impl ImportLine {
+    /// The part of a batch or a transaction that stores it.
+    pub(crate) fn put(&self, ttl: Option<TtlOption>) -> PutBody<'_> {
+        PutBody::bytes(self.key.as_str(), &self.value, self.content_type.as_str(), ttl)
     }
 }
 

@@ -10,7 +10,7 @@ use reqwest::Method;
 use reqwest::header::CONTENT_TYPE;
 use uuid::Uuid;
 
-use super::cas::{OwnedSwap, expect_version};
+use super::cas::OwnedSwap;
 use super::listing::{PAGE_ITEMS_MAX, PrefixArg, RawPage};
 use super::merge::{NOT_MERGEABLE, merge};
 use super::write::{TtlArg, TtlOption, parse_uuid, read_typed_value, with_charset};
@@ -21,6 +21,7 @@ use crate::output::envelope::{EnvelopeExt, or_dash, preview, preview_chars, shor
 use crate::output::{Grid, Output, format_size, short_id};
 use kvs_client::api::manifest::is_head;
 use kvs_client::api::reports::Resolved;
+use kvs_client::api::request::ExpectedBody;
 use kvs_client::api::{Envelope, SupersededItem};
 use kvs_core::model::{ContentType, Key, Prefix, quoted};
 
@@ -55,8 +56,8 @@ could be forged, so you can read and dismiss it, but not use --keep.
 
 Except with `merged`, --keep only succeeds if the key is still at the winning version. If it has
 changed, review the new version and pass it with --expect-uuid. Both --keep and --dismiss remove the
-report. If the reports exceed `storage.superseded_bytes_max`, their largest values are dropped, and
-then the oldest reports.";
+report. If a member's reports exceed `storage.superseded_bytes_max`, their largest values are
+dropped, and then the oldest reports. A site drops none.";
 
 #[derive(Debug, Args)]
 #[command(after_help = AFTER_HELP)]
@@ -463,14 +464,14 @@ async fn resolving_swap(
 ) -> Result<OwnedSwap> {
     let expects_winner = args.expect_uuid.is_none() && !args.expect_absent;
     let uuid = if expects_winner { winning_uuid(report) } else { args.expect_uuid };
-    let expected = expect_version(uuid);
+    let expected = ExpectedBody::version(uuid);
     let ttl = args.life.ttl;
     match keep {
         Keep::Choice(Choice::Merged) => {
             let ((bytes, content_type), current) = merged(client, report)
                 .await
                 .map_err(|error| error.context(|why| format!("nothing was written: {why}")))?;
-            let expected = if expects_winner { expect_version(current) } else { expected };
+            let expected = if expects_winner { ExpectedBody::version(current) } else { expected };
             let swap = OwnedSwap::of_bytes(expected, &bytes, &content_type);
             Ok(swap.with_ttl(ttl.or(Some(TtlOption::Keep))))
         }

@@ -573,7 +573,7 @@ impl Client {
         change.insert("expected", expected.json());
         let path = format!("{}?exact=true{query}", key_path("cas", &key));
         let request = self.request(Method::POST, path, Kind::Write, &key);
-        self.write(&key, request.json(&json!(change))).await
+        self.write(&key, request.json(&change)).await
     }
 
     async fn swap_outcome(&self, key: &str, swapped: Result<Option<Version>>) -> Result<Swap> {

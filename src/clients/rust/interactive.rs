@@ -8,6 +8,7 @@
 //! - Local and strong keys use the same node, and the client never returns to an earlier node by
 //!   itself. The requests of one command therefore stay together.
 //! - A read fails over after an internal error, and a strong write leaves an overloaded node.
+//! - A local write that is [repeatable](Request::repeatable) can leave its node while in doubt.
 //! - A lock may be a local key.
 
 use std::collections::BTreeMap;
@@ -143,8 +144,8 @@ impl Client {
         errors.into_iter().map(|(node, error)| (url(node), error)).collect()
     }
 
-    async fn retry<B: Body>(&self, request: Request) -> Result<B, Box<Failure>> {
-        let failed = match self.nodes.retry(&request, None).await {
+    async fn retry<B: Body>(&self, mut request: Request) -> Result<B, Box<Failure>> {
+        let failed = match self.nodes.retry(&mut request, None).await {
             Ok((body, ..)) => return Ok(body),
             Err(failed) => *failed,
         };

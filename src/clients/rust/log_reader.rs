@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use reqwest::Method;
 use serde::de::DeserializeOwned;
-use serde_json::json;
 use tokio::time::sleep;
 
 use crate::api::Erased;
@@ -93,7 +92,7 @@ impl LogReader {
     /// Fails after a permanent error. Some of the entries may have been deleted even so.
     pub async fn ack(&mut self, ids: &[Key]) -> Result<()> {
         for ids in ids.chunks(ENTRIES_MAX) {
-            let body = json!(AckBody { keys: ids.to_vec() });
+            let body = AckBody { keys: ids.to_vec() };
             // Like a read, an acknowledgement can be repeated on any member.
             let request = |_: &Self| {
                 Request::new(Method::POST, "/ack".to_owned(), Kind::Read, false).json(&body)

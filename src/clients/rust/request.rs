@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use reqwest::Method;
 use reqwest::header::{CONTENT_TYPE, HeaderName, IF_MATCH};
+use serde::Serialize;
 use uuid::Uuid;
 
 use crate::api::code::Code;
@@ -22,10 +23,16 @@ pub(crate) enum Kind {
     Write,
     /// A write that is never sent again once it may have taken effect.
     Once,
+    /// A local write that does no harm if two nodes store it, so it can leave a node that has failed.
+    Repeatable,
 }
+
+/// Makes the path and the body of an attempt.
+type Builder = Box<dyn Fn() -> (String, Bytes) + Send + Sync>;
 
 /// A request to any route. Its path must already be encoded, and may include a query string.
 #[must_use]
+#[expect(clippy::struct_excessive_bools, reason = "each answers another question")]
 pub struct Request {
     pub(crate) method: Method,
     pub(crate) path: String,
@@ -37,6 +44,11 @@ pub struct Request {
     pub(crate) first_node: Option<usize>,
     pub(crate) headers: Vec<(HeaderName, String)>,
     pub(crate) body: Option<Bytes>,
+    pub(crate) builder: Option<Builder>,
+    /// Whether its time for retries begins again once it is in doubt, whatever its node has said before.
+    pub(crate) is_patient: bool,
+    /// Whether it continues a write that some node may have stored.
+    pub(crate) is_retry: bool,
     /// The caller's idempotency key.
     pub(crate) uuid: Option<Uuid>,
     /// Whether the client makes up an idempotency key if the caller has none.
@@ -59,6 +71,9 @@ impl Request {
             first_node: None,
             headers: Vec::new(),
             body: None,
+            builder: None,
+            is_patient: false,
+            is_retry: false,
             uuid: None,
             needs_uuid: kind == Kind::Write,
             seen: Tokens::default(),
@@ -98,6 +113,26 @@ impl Request {
     pub fn write_key(method: Method, path: &str, key: &Key) -> Self {
         let kind = if key.is_strong() { Kind::Write } else { Kind::Once };
         Self::new(method, path.to_owned(), kind, key.is_strong()).needs_uuid(true)
+    }
+
+    /// A write of local keys for the node in use. It is repeated there until its outcome is known.
+    pub fn write_here(method: Method, path: &str) -> Self {
+        let request = Self::new(method, path.to_owned(), Kind::Write, false);
+        Self { is_pinned: true, is_patient: true, ..request }
+    }
+
+    /// A write of local keys that does no harm if two nodes store it. Unlike any other, it moves to
+    /// the next node while it is in doubt, if its own has stopped answering. `is_retry` says that an
+    /// earlier request with this `uuid` may have stored it.
+    pub fn repeatable(method: Method, path: &str, uuid: Uuid, is_retry: bool) -> Self {
+        let request = Self::new(method, path.to_owned(), Kind::Repeatable, false);
+        Self { uuid: Some(uuid), is_patient: true, is_retry, ..request }
+    }
+
+    /// Has `build` make the path and the body of each attempt, for a write whose TTL runs down. A
+    /// node that has stored an earlier attempt then answers `idempotency_mismatch`.
+    pub fn built_by(self, build: impl Fn() -> (String, Bytes) + Send + Sync + 'static) -> Self {
+        Self { builder: Some(Box::new(build)), is_patient: true, ..self }
     }
 
     /// Sets whether the write gets a uuid if the caller gives none. A node remembers a write with a
@@ -153,8 +188,17 @@ impl Request {
         Self { retry_for: Some(retry_for), ..self }
     }
 
-    pub(crate) fn json(self, body: &serde_json::Value) -> Self {
-        self.header(CONTENT_TYPE, "application/json").body(body.to_string())
+    /// Sets a body in JSON.
+    pub fn json(self, body: &impl Serialize) -> Self {
+        let body = serde_json::to_vec(body).unwrap_or_default();
+        self.header(CONTENT_TYPE, "application/json").body(body)
+    }
+
+    /// Brings the path and the body up to date.
+    pub(crate) fn build(&mut self) {
+        if let Some((path, body)) = self.builder.as_ref().map(|build| build()) {
+            (self.path, self.body) = (path, Some(body));
+        }
     }
 
     pub(crate) fn after(self, seen: Tokens) -> Self {
@@ -174,6 +218,12 @@ impl Request {
     pub(crate) fn is_resolved_by(&self, error: &Error) -> bool {
         match error.code() {
             Some(Code::KeyNotFound | Code::ReportNotFound) => true,
+            Some(Code::PreconditionFailed | Code::AlreadyStored | Code::IdempotencyMismatch)
+                if self.kind == Kind::Repeatable =>
+            {
+                true
+            }
+            Some(Code::IdempotencyMismatch) => self.builder.is_some(),
             // The voters give every attempt the same one of these answers.
             Some(Code::PreconditionFailed | Code::PatchFailed | Code::NotJson) => self.is_strong,
             _ => false,

@@ -1,8 +1,6 @@
 //! The calls of a [`Client`] that deal with lost writes.
 
 use reqwest::Method;
-use reqwest::header::CONTENT_TYPE;
-use serde_json::json;
 use serde_json::value::RawValue;
 
 use crate::api::Erased;
@@ -13,7 +11,7 @@ use crate::error::{Error, Result};
 use crate::reports::{Report, ReportOptions, Reports, Side};
 use crate::request::{Kind, Request};
 use crate::value::{Expected, Value};
-use kvs_core::model::{ContentType, duration};
+use kvs_core::model::duration;
 
 impl Client {
     /// Returns the reports of lost writes under `prefix`.
@@ -52,9 +50,8 @@ impl Client {
             theirs: document("theirs", &theirs)?,
             base: (base != Side::Absent).then(|| document("base", &base)).transpose()?,
         };
-        let request = Request::new(Method::POST, "/merge".to_owned(), Kind::Read, false)
-            .header(CONTENT_TYPE, ContentType::json().as_str())
-            .body(serde_json::to_vec(&body).map_err(Error::invalid)?);
+        let request =
+            Request::new(Method::POST, "/merge".to_owned(), Kind::Read, false).json(&body);
         let merged = self.nodes.send::<Box<RawValue>>(request).await?.body?;
         Ok(Value { bytes: merged.get().to_owned().into(), content_type }.into())
     }
@@ -135,7 +132,7 @@ impl Client {
             change.insert("expected", expected.json());
             let request =
                 self.request(Method::POST, report.path("resolve"), Kind::Write, &report.key);
-            match self.nodes.send::<Resolved>(request.json(&json!(change))).await {
+            match self.nodes.send::<Resolved>(request.json(&change)).await {
                 Ok(reply) => {
                     self.nodes.seen.remember(&report.key, reply.seen.as_deref(), reply.node);
                     return Ok(true);

@@ -21,6 +21,8 @@ use crate::request::{Kind, Request};
 use crate::transport::{Endpoint, KVS_SEEN, header};
 
 pub(crate) const PAUSE: Duration = Duration::from_millis(100);
+/// How often the pause doubles for a patient request.
+const DOUBLINGS_MAX: usize = 5;
 /// How long an interactive client gives a node to show that it is alive.
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -108,10 +110,10 @@ impl Nodes {
 
     async fn send_through<T: DeserializeOwned>(
         self: &Arc<Self>,
-        request: Request,
+        mut request: Request,
         lanes: Option<&Lanes>,
     ) -> Result<Reply<T>> {
-        let Failed { error, doubt, node, .. } = match self.retry(&request, lanes).await {
+        let Failed { error, doubt, node, .. } = match self.retry(&mut request, lanes).await {
             Ok((Parsed(body, seen), node, was_in_doubt)) => {
                 return Ok(Reply { body: Ok(body), seen, node, was_in_doubt });
             }
@@ -130,7 +132,7 @@ impl Nodes {
     /// whether an earlier attempt may have taken effect. Each attempt queues in one of the `lanes`.
     pub(crate) async fn retry<B: Body>(
         self: &Arc<Self>,
-        request: &Request,
+        request: &mut Request,
         lanes: Option<&Lanes>,
     ) -> Result<(B, usize, bool), Box<Failed>> {
         let Request { kind, is_strong, is_pinned, .. } = *request;
@@ -164,8 +166,10 @@ impl Nodes {
                     || self
                         .most_hopeful_error(&errors)
                         .is_some_and(|it| self.is_worth_retrying(it)));
-            let needs_check =
-                is_interactive && has_alternative && self.last_answered() != Some(node);
+            let may_leave_in_doubt = kind == Kind::Repeatable && choices > 1 && doubt.is_some();
+            let needs_check = may_leave_in_doubt
+                || is_interactive && has_alternative && self.last_answered() != Some(node);
+            request.build();
             // Otherwise a caller that drops its calls after a short time would never leave a frozen node.
             let unfinished = DropGuard::new(node, |node| self.mark_suspect(node, is_strong));
             let attempt = self.attempt(node, request, uuid, doubt.is_some(), needs_check).await;
@@ -177,6 +181,10 @@ impl Nodes {
                 Ok(body) => return Ok((body, node, doubt.is_some())),
                 Err(error) => error,
             };
+            let is_unsettled = request.is_patient && error.is_in_doubt();
+            if is_unsettled && doubt.is_none() {
+                began = Instant::now();
+            }
             let is_late = began.elapsed() >= retry_for;
             let fresh_uuid = error.fresh_uuid().filter(|_| has_own_uuid);
             if fresh_uuid.is_some() && doubt.is_none() && !(is_late && is_redated) {
@@ -200,18 +208,19 @@ impl Nodes {
             errors.insert(node, error.clone());
             let is_first_round = is_interactive && failures < choices;
             let is_hopeless = is_interactive
+                && !is_unsettled
                 && !self.is_worth_retrying(self.most_hopeful_error(&errors).unwrap_or(&error));
             let is_over = !is_first_round && (is_late || is_hopeless);
             if doubt.is_some() && kind == Kind::Once {
                 break error;
-            } else if doubt.is_some() && !is_strong {
+            } else if doubt.is_some() && !is_strong && (!may_leave_in_doubt || is_unsettled) {
                 if is_over && !is_pinned {
                     self.fail_over(node, false);
                 } else {
                     self.mark_suspect(node, false);
                 }
                 // A proxy that has lost its node would send the retry to another.
-                if matches!(error, Error::NotANode { .. }) {
+                if matches!(error, Error::NotANode { .. }) && !request.is_patient {
                     break error;
                 }
             } else if !is_pinned && (suits_another || !(awaits_token || error.is_busy())) {
@@ -227,7 +236,9 @@ impl Nodes {
             // Only now, so that the next attempt in the queue avoids a node that has failed.
             drop(slot);
             if !is_first_round {
-                sleep(PAUSE).await;
+                // A patient request can be large, and its node may be busy with an earlier attempt.
+                let doublings = if is_unsettled { (failures - 1).min(DOUBLINGS_MAX) } else { 0 };
+                sleep(PAUSE * (1 << doublings)).await;
             }
         };
         let doubt = doubt.filter(|_| !request.is_resolved_by(&error));
@@ -278,7 +289,7 @@ impl Nodes {
         if let Some(uuid) = uuid {
             built = built.header("idempotency-key", uuid.to_string());
         }
-        if in_doubt {
+        if in_doubt || request.is_retry {
             built = built.header("kvs-retry", "true");
         }
         if let Some(tokens) = request.seen.header() {

@@ -1,21 +1,18 @@
 //! Compares and writes the small records of a round, in one request each.
 
 use reqwest::Method;
-use serde::Serialize;
-use serde_json::{Value as Json, json};
+use reqwest::header::CONTENT_TYPE;
+use uuid::Uuid;
 
 use super::changed::{self, Mismatch};
 use super::source::SMALL_BYTES_MAX;
 use super::{Import, ImportOutcome};
-use crate::client::Client;
-use crate::client::retry::Attempts;
+use crate::client::{Client, NodeRequest};
 use crate::data::lines::ImportLine;
-use crate::data::write::TtlOption;
 use crate::error::Result;
-use kvs_client::api::Base64;
-use kvs_client::api::batch::BatchResult;
+use kvs_client::api::batch::{BatchBody, BatchOperation, BatchResult};
 use kvs_client::api::manifest::is_head;
-use kvs_core::model::{ContentType, Key};
+use kvs_client::api::request::ExpectedBody;
 use kvs_runtime::clock::Clock;
 
 /// With keys and values of this size, a body stays below the 1 MiB that many proxies allow.
@@ -27,22 +24,6 @@ pub(super) enum Next {
     /// It needs a request of its own, which also explains why it has failed in the batch. It
     /// comes with how it differs, if that is known.
     Alone(Option<Mismatch>),
-}
-
-#[derive(Serialize)]
-struct Operation<'a> {
-    put: Put<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    expected: Option<&'a Json>,
-}
-
-#[derive(Serialize)]
-struct Put<'a> {
-    key: &'a Key,
-    content_type: &'a ContentType,
-    data_base64: Base64<'a>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    ttl: Option<TtlOption>,
 }
 
 /// Whether a record can be part of a batch.
@@ -72,24 +53,19 @@ pub(super) async fn store(
     clock: &Clock,
     args: &Import,
     records: &[ImportLine],
-    attempts: &Attempts,
+    uuid: Uuid,
 ) -> Result<Vec<Next>> {
     let known = if args.changed { compare(client, records).await? } else { Vec::new() };
     let mut known = known.into_iter();
-    let absent = args.if_absent.then(|| json!({ "absent": true }));
-    let (mut steps, mut puts, mut keys, mut sent) = (vec![], vec![], vec![], vec![]);
+    let (mut steps, mut puts, mut sent) = (vec![], vec![], vec![]);
     for (index, record) in records.iter().enumerate() {
         steps.push(match (record.life.remaining(clock), known.next().flatten()) {
             (Err(at), _) => Next::Done(ImportOutcome::Expired(at)),
             (_, Some(Mismatch::None)) => Next::Done(ImportOutcome::Kept),
             (_, known @ Some(Mismatch::Lifetime(_))) => Next::Alone(known),
             (_, None) if args.changed || !takes(record) => Next::Alone(None),
-            (Ok(ttl), _) => {
-                let ImportLine { key, content_type, value, .. } = record;
-                let put =
-                    Put { key, content_type, data_base64: Base64(value.as_ref().into()), ttl };
-                puts.push(Operation { put, expected: absent.as_ref() });
-                keys.push(key.clone());
+            _ => {
+                puts.push(record.clone());
                 sent.push(index);
                 Next::Alone(None)
             }
@@ -98,7 +74,18 @@ pub(super) async fn store(
     if puts.is_empty() {
         return Ok(steps);
     }
-    let results = client.fetch_batch(attempts.request(Method::POST, "/batch"), &puts, &keys);
+    let keys: Vec<_> = puts.iter().map(|record| record.key.clone()).collect();
+    let (clock, if_absent) = (clock.clone(), args.if_absent);
+    let request = NodeRequest::repeatable(Method::POST, "", uuid, false).built_by(move || {
+        let operations = puts.iter().map(|record| BatchOperation {
+            put: Some(record.put(record.life.ttl(&clock))),
+            expected: if_absent.then(|| ExpectedBody::version(None)),
+            ..BatchOperation::default()
+        });
+        let body = serde_json::to_vec(&BatchBody { operations: operations.collect() });
+        ("/batch".to_owned(), body.unwrap_or_default().into())
+    });
+    let results = client.fetch_batch(request.header(CONTENT_TYPE, "application/json"), &keys);
     for (index, result) in sent.into_iter().zip(results.await?.into_iter().flatten()) {
         let outcome = match result {
             BatchResult::Put(_) => ImportOutcome::Stored,

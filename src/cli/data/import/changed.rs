@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use reqwest::header::{ETAG, HeaderName, IF_MATCH};
-use reqwest::{Method, Response};
+use reqwest::Response;
+use reqwest::header::{ETAG, HeaderName};
 
-use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, content_type, header_text, key_path};
+use crate::client::{Client, NodeRequest, content_type, header_text, key_path};
 use crate::data::lines::{ImportLine, ImportedLifetime};
 use crate::data::write::TtlOption;
 use crate::error::Result;
 use crate::output::envelope::EnvelopeExt as _;
 use crate::output::format_size;
 use kvs_client::api::Envelope;
+use kvs_client::api::code::Code;
 use kvs_core::model::Timestamp;
 
 const KVS_EXPIRES_AT: HeaderName = HeaderName::from_static("kvs-expires-at");
@@ -31,7 +32,7 @@ pub(super) enum Mismatch {
 pub(super) async fn compare(client: &Client, record: &ImportLine) -> Result<Mismatch> {
     let request = NodeRequest::get(&key_path("kv", &record.key));
     let response = match client.send(request).await {
-        Err(error) if error.code() == "key_not_found" => return Ok(Mismatch::Value),
+        Err(error) if error.is(Code::KeyNotFound) => return Ok(Mismatch::Value),
         // Writing anyway would push out the history that the user asked to keep.
         Err(error) if error.status() == Some(403) => {
             return Err(error.context(|cause| format!("--changed has to read the key: {cause}")));
@@ -90,24 +91,5 @@ async fn has_value(client: &Client, mut response: Response, record: &ImportLine)
             Some(after) => rest = after,
             None => return Ok(false),
         }
-    }
-}
-
-/// Gives the version `etag` a new lifetime, which adds no revision to its history. Returns `false`
-/// if the record has to be written instead.
-pub(super) async fn touch(
-    client: &Client,
-    record: &ImportLine,
-    etag: &str,
-    ttl: Option<TtlOption>,
-) -> Result<bool> {
-    let query = ttl.map_or_else(|| "?ttl=none".to_owned(), TtlOption::query);
-    let path = key_path("touch", &record.key) + &query;
-    let request = NodeRequest::write_key(Method::POST, &path, &record.key).header(IF_MATCH, etag);
-    match client.fetch(request, RESPONSE_TIMEOUT).await {
-        Ok(_) => Ok(true),
-        // The value has changed since it was read, or the node has conditional writes turned off.
-        Err(error) if matches!(error.status(), Some(404 | 412 | 501)) => Ok(false),
-        Err(error) => Err(error),
     }
 }

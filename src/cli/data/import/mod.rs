@@ -12,32 +12,26 @@ mod rounds;
 pub(crate) mod source;
 pub(crate) mod tree;
 pub(crate) mod unicode;
+mod write;
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::Args;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use reqwest::Method;
-use reqwest::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use serde_json::json;
 
 use self::batch::Next;
 use self::changed::Mismatch;
 use self::rounds::Rounds;
 use self::source::{InputPosition, SourceEvent};
+use self::write::RecordWriter;
 use super::changes;
 use super::lines::ImportLine;
-use super::write::TtlOption;
-use crate::client::retry::{Attempts, with_retries};
-use crate::client::{Client, NodeRequest, RESPONSE_TIMEOUT, key_path};
+use crate::client::Client;
 use crate::error::{CliError, Result};
 use crate::notice;
 use crate::output::{Counter, Output, format_size};
 use crate::words::count;
-use kvs_client::api::manifest::is_head;
-use kvs_client::api::{Base64, TxnOutcome, Written};
 use kvs_core::model::{Prefix, Timestamp};
 use kvs_runtime::clock::Clock;
 
@@ -270,7 +264,7 @@ async fn dry_run(
     while let Some((places, records)) = rounds.next(&mut tally).await {
         let mut known = Ok(Vec::new());
         if args.changed {
-            known = with_retries(async || batch::compare(client, &records).await).await;
+            known = batch::compare(client, &records).await;
         }
         let mut known = match known {
             Ok(known) => known.into_iter(),
@@ -282,10 +276,7 @@ async fn dry_run(
                 tally.add(place, Ok(ImportOutcome::Expired(at)));
                 continue;
             }
-            let known = Cell::new(known);
-            let compare = async || difference(client, args, &record, known.take()).await;
-            let mismatch = with_retries(compare).await;
-            match mismatch {
+            match difference(client, args, &record, known).await {
                 Ok(Mismatch::Lifetime(_) | Mismatch::Value) => tally.stored += 1,
                 Ok(Mismatch::None) => {
                     tally.kept += 1;
@@ -313,9 +304,8 @@ async fn store_all(
     let mut tally = ImportTally::default();
     let counter = Counter::new("processed", "records");
     while let Some((places, records)) = rounds.next(&mut tally).await {
-        let round = &Attempts::new();
-        let attempt = async || batch::store(client, clock, args, &records, round).await;
-        let steps = match round.run(client, attempt).await {
+        let uuid = Clock::system().uuid();
+        let steps = match batch::store(client, clock, args, &records, uuid).await {
             Ok(steps) => steps,
             Err(error) => return tally.stopped_at_first(places, error),
         };
@@ -323,21 +313,15 @@ async fn store_all(
         for ((place, record), next) in places.into_iter().zip(&records).zip(steps) {
             match next {
                 Next::Done(outcome) => tally.add(place, Ok(outcome)),
-                Next::Alone(known) => alone.push((place, record, Cell::new(known))),
+                Next::Alone(known) => alone.push((place, record, known)),
             }
         }
         let mut waiting = alone.into_iter().map(|(place, record, known)| async move {
-            // The batch may have stored it.
-            let attempts = &if batch::takes(record) { round.clone() } else { Attempts::new() };
-            let attempt =
-                async || match store(client, clock, args, record, known.take(), attempts).await {
-                    // A strong write has a new uuid each time, so it could undo a swap that has
-                    // built on the first attempt.
-                    Err(error) if record.key.is_strong() && error.is_in_doubt() => Ok(Err(error)),
-                    Err(error) if attempts.has_stored(&error) => Ok(Ok(ImportOutcome::Stored)),
-                    stored => stored.map(Ok),
-                };
-            (place, attempts.run(client, attempt).await.flatten())
+            let batch = batch::takes(record).then_some(uuid);
+            let writer = RecordWriter { client, clock, args, record, batch };
+            let stored =
+                async { writer.store(difference(client, args, record, known).await?).await };
+            (place, stored.await)
         });
         let mut writes: FuturesUnordered<_> = waiting.by_ref().take(WRITES_MAX).collect();
         let mut has_failed = false;
@@ -363,80 +347,6 @@ async fn difference(
         None if args.changed => changed::compare(client, record).await,
         known => Ok(known.unwrap_or(Mismatch::Value)),
     }
-}
-
-/// Writes one record, unless it has expired or the options say to keep the current value.
-async fn store(
-    client: &Client,
-    clock: &Clock,
-    args: &Import,
-    record: &ImportLine,
-    known: Option<Mismatch>,
-    attempts: &Attempts,
-) -> Result<ImportOutcome> {
-    let request = |method, path: &str| {
-        if record.key.is_strong() {
-            NodeRequest::write_key(method, path, &record.key)
-        } else {
-            attempts.request(method, path)
-        }
-    };
-    let difference = difference(client, args, record, known).await?;
-    // The time that the comparison took must not be added to the lifetime.
-    let ttl = match record.life.remaining(clock) {
-        Ok(ttl) => ttl,
-        Err(at) => return Ok(ImportOutcome::Expired(at)),
-    };
-    match difference {
-        Mismatch::None => return Ok(ImportOutcome::Kept),
-        _ if is_head(&record.key) => {
-            return store_head(client, args, record, ttl, request(Method::POST, "/txn")).await;
-        }
-        Mismatch::Lifetime(etag) if changed::touch(client, record, &etag, ttl).await? => {
-            return Ok(ImportOutcome::Stored);
-        }
-        Mismatch::Lifetime(_) | Mismatch::Value => {}
-    }
-    let path = key_path("kv", &record.key) + &ttl.map_or_default(TtlOption::query);
-    let mut request =
-        request(Method::PUT, &path).header(CONTENT_TYPE, record.content_type.as_str());
-    if args.if_absent {
-        request = request.header(IF_NONE_MATCH, "*");
-    }
-    let body = match client.fetch(request.body(record.value.clone()), RESPONSE_TIMEOUT).await {
-        Err(error)
-            if args.if_absent && error.status() == Some(412) && !attempts.has_stored(&error) =>
-        {
-            return Ok(ImportOutcome::Kept);
-        }
-        body => body?,
-    };
-    if client.parse::<Written<'_>>(&body)?.key != record.key {
-        return Err(client.bad_response("it acknowledges a different key"));
-    }
-    Ok(ImportOutcome::Stored)
-}
-
-/// Writes the head of a manifest, which a node only accepts in a transaction.
-async fn store_head(
-    client: &Client,
-    args: &Import,
-    ImportLine { key, content_type, value, .. }: &ImportLine,
-    ttl: Option<TtlOption>,
-    request: NodeRequest,
-) -> Result<ImportOutcome> {
-    let mut put = BTreeMap::from([
-        ("key", json!(key)),
-        ("content_type", json!(content_type)),
-        ("data_base64", json!(Base64(value.as_ref().into()))),
-    ]);
-    put.extend(ttl.map(|ttl| ("ttl", json!(ttl))));
-    let absent = args.if_absent.then(|| json!({ "key": key, "expected": { "absent": true } }));
-    let txn = json!({ "compare": absent.as_slice(), "success": [{ "put": put }] });
-    let request = request.header(CONTENT_TYPE, "application/json");
-    let body = client.fetch(request.body(txn.to_string()), RESPONSE_TIMEOUT).await?;
-    let TxnOutcome { succeeded, .. } = client.parse(&body)?;
-    Ok(if succeeded { ImportOutcome::Stored } else { ImportOutcome::Kept })
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Tests imports against a node that accepts writes, rejects them, is busy or disconnects. It refuses
 //! batches, which `tests/it/cli/batches.rs` sends to real nodes.
 
+use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -23,7 +24,7 @@ fn ok(request: &Request) -> Vec<u8> {
 fn refusing_batches(answer: impl Fn(&Request) -> Vec<u8> + Send + Sync + 'static) -> Canned {
     Canned::new(move |request| match request.line.as_str() {
         "POST /batch" => response("413 Too Large", "", &problem("too_many_operations", "no", "")),
-        "GET /health/live" => response("200 OK", "", "{}"),
+        "GET /health/readable" => response("200 OK", "", "{}"),
         _ => answer(request),
     })
 }

@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 use super::request::{ExpectedBody, KeyBody, PutBody, objects, present_object};
 use super::{Envelope, Problem, Written};
 
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 pub struct BatchBody<'a> {
     /// Either only gets, or only puts and deletes of different keys.
     #[serde(deserialize_with = "objects")]
@@ -15,22 +15,22 @@ pub struct BatchBody<'a> {
 }
 
 /// Exactly one of `get`, `put` and `delete`.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 #[schemars(extend("oneOf" = [
     { "required": ["get"], "maxProperties": 1 },
     { "required": ["put"] },
     { "required": ["delete"] }
 ]))]
 pub struct BatchOperation<'a> {
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub get: Option<KeyBody>,
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub put: Option<PutBody<'a>>,
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub delete: Option<KeyBody>,
     /// The condition of this write, in any form except `data`.
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub expected: Option<ExpectedBody<'a>>,
 }
 

@@ -11,7 +11,7 @@ use schemars::JsonSchema;
 use serde::de::value::MapAccessDeserializer;
 use serde::de::{Error as _, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::value::RawValue;
+use serde_json::value::{RawValue, to_raw_value};
 use uuid::Uuid;
 
 use super::schema::{AnySchema, Base64Schema, LifetimeSchema, TrueSchema};
@@ -105,25 +105,25 @@ pub struct ExpectedBody<'a> {
     pub exists: bool,
 }
 
-#[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 pub struct TxnBody<'a> {
     /// The conditions that decide whether `success` or `failure` runs.
-    #[serde(deserialize_with = "objects")]
+    #[serde(deserialize_with = "objects", skip_serializing_if = "Vec::is_empty")]
     pub compare: Vec<CompareBody<'a>>,
     /// Runs in order if all compares pass. Each key may be written only once.
-    #[serde(deserialize_with = "objects")]
+    #[serde(deserialize_with = "objects", skip_serializing_if = "Vec::is_empty")]
     pub success: Vec<OperationBody<'a>>,
     /// Runs in order if any compare fails. Each key may be written only once.
-    #[serde(deserialize_with = "objects")]
+    #[serde(deserialize_with = "objects", skip_serializing_if = "Vec::is_empty")]
     pub failure: Vec<OperationBody<'a>>,
     /// An alternative to the `Idempotency-Key` header.
-    #[serde(deserialize_with = "hyphenated")]
+    #[serde(deserialize_with = "hyphenated", skip_serializing_if = "Option::is_none")]
     pub uuid: Option<Uuid>,
 }
 
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 pub struct CompareBody<'a> {
     #[schemars(with = "Key")]
     pub key: String,
@@ -132,25 +132,25 @@ pub struct CompareBody<'a> {
 }
 
 /// Exactly one operation.
-#[derive(Debug, Default, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 #[schemars(extend("minProperties" = 1, "maxProperties" = 1))]
 pub struct OperationBody<'a> {
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub put: Option<PutBody<'a>>,
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub patch: Option<PatchBody<'a>>,
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub delete: Option<KeyBody>,
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub get: Option<KeyBody>,
-    #[serde(deserialize_with = "present_object")]
+    #[serde(deserialize_with = "present_object", skip_serializing_if = "Option::is_none")]
     pub append: Option<AppendBody<'a>>,
 }
 
 /// Exactly one of `data`, `text` and `data_base64`, which are as in a `put`.
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 #[schemars(extend(
     "dependentSchemas" = {
         "content_type": { "anyOf": [{ "required": ["text"] }, { "required": ["data_base64"] }] }
@@ -161,21 +161,21 @@ pub struct AppendBody<'a> {
     /// The node chooses a key directly under this.
     #[schemars(with = "Key")]
     pub prefix: String,
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<&'a RawValue>,
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Base64Schema")]
     pub data_base64: Option<Base64<'a>>,
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
 }
 
 /// Exactly one of `data`, `text` and `data_base64`.
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 #[schemars(extend(
     "dependentSchemas" = {
         "content_type": { "anyOf": [{ "required": ["text"] }, { "required": ["data_base64"] }] }
@@ -186,39 +186,39 @@ pub struct PutBody<'a> {
     #[schemars(with = "Key")]
     pub key: String,
     /// The value as JSON; its exact text is stored.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub data: Option<&'a RawValue>,
     /// The value as text.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
     /// The value as bytes.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Base64Schema")]
     pub data_base64: Option<Base64<'a>>,
     /// The content type of `text` (by default `text/plain; charset=utf-8`) or `data_base64` (by
     /// default `application/octet-stream`).
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub content_type: Option<String>,
     /// The time to live. By default the value never expires.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "LifetimeSchema")]
     pub ttl: Option<Box<RawValue>>,
 }
 
 /// Exactly one of `merge` and `patch`. The expiry is unchanged.
-#[derive(Debug, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields, bound = "'de: 'a")]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 #[schemars(extend("oneOf" = [{ "required": ["merge"] }, { "required": ["patch"] }]))]
 pub struct PatchBody<'a> {
     #[schemars(with = "Key")]
     pub key: String,
     /// A merge patch (RFC 7396).
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "AnySchema")]
     pub merge: Option<&'a RawValue>,
     /// A JSON patch (RFC 6902), extended with `increment` as in `PATCH /kv/{key}`.
-    #[serde(default, deserialize_with = "present")]
+    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Vec<PatchOperation>")]
     pub patch: Option<&'a RawValue>,
 }
@@ -242,7 +242,7 @@ pub struct PatchOperation {
     pub by: Option<i64>,
 }
 
-#[derive(Debug, Deserialize, JsonSchema)]
+#[derive(Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeyBody {
     #[schemars(with = "Key")]
@@ -297,6 +297,56 @@ pub struct BackupOptions {
 pub struct RevokeBody {
     /// The token's id (1 to 128 bytes), as printed by `kvs token show`.
     pub jti: String,
+}
+
+impl ExpectedBody<'_> {
+    /// Expects the version with this uuid, or else that the key does not exist.
+    pub fn version(uuid: Option<Uuid>) -> Self {
+        Self { uuid, absent: uuid.is_none(), ..Self::default() }
+    }
+}
+
+impl CompareBody<'_> {
+    /// See [`ExpectedBody::version`].
+    pub fn version(key: &Key, uuid: Option<Uuid>) -> Self {
+        Self { key: key.to_string(), expected: ExpectedBody::version(uuid) }
+    }
+}
+
+impl<'a> PutBody<'a> {
+    /// Stores exactly these bytes.
+    pub fn bytes(
+        key: &str,
+        value: &'a [u8],
+        content_type: &str,
+        ttl: Option<impl Serialize>,
+    ) -> Self {
+        Self {
+            key: key.to_owned(),
+            data_base64: Some(Base64(value.into())),
+            content_type: Some(content_type.to_owned()),
+            ttl: ttl.and_then(|ttl| to_raw_value(&ttl).ok()),
+            ..Self::default()
+        }
+    }
+}
+
+impl<'a> From<PutBody<'a>> for OperationBody<'a> {
+    fn from(put: PutBody<'a>) -> Self {
+        Self { put: Some(put), ..Self::default() }
+    }
+}
+
+impl OperationBody<'_> {
+    pub fn delete(key: &str) -> Self {
+        Self { delete: Some(key.into()), ..Self::default() }
+    }
+}
+
+impl From<&str> for KeyBody {
+    fn from(key: &str) -> Self {
+        Self { key: key.to_owned() }
+    }
 }
 
 /// A struct that can only be deserialized from a JSON object.
