@@ -11,17 +11,19 @@ use super::state::{DedupEntry, RegisterState, RememberedVerdict, size};
 use crate::batch::Stamp;
 use crate::clocks::VoterTime;
 use crate::engine::StorageError;
-use crate::format::{Body, LocalFlags, NewValue, Stored};
+use crate::format::{Body, Draft, LocalFlags, NewValue, Stored};
 use crate::shared::Shared;
 use crate::state::Identity;
-use crate::types::error::charge;
 use crate::types::{
-    CURRENT_BYTES_MAX, Change, Entry, Operation, OperationResult, RequestId, RetryCheck, Txn,
-    TxnDone, Write, WriteError, replay,
+    CURRENT_BYTES_MAX, Change, OperationResult, RequestId, RetryCheck, Txn, TxnDone, Write,
+    WriteError, replay,
 };
 use crate::write::decide::{self, Evaluation, InspectionLimit};
+use crate::write::txn::{self, Drafted, Keys};
 use kvs_core::model::patch::Allowance;
-use kvs_core::model::{Content, Dot, Key, NodeId, Receipt, Record, Timestamp, Version};
+use kvs_core::model::{
+    Condition, Content, Dot, Header, Key, NodeId, Receipt, Record, Timestamp, Version,
+};
 use kvs_core::proto::quorum::{Register, STRONG_VALUE_BYTES_MAX, VoterConfig};
 
 /// No write may grow the values of a register beyond this size.
@@ -68,10 +70,6 @@ type StrongDraft = (Key, Option<Record>, Record);
 
 fn stored(Record { header, body }: &Record) -> Stored {
     Stored::new(header.clone(), Body::Inline(body.clone()))
-}
-
-fn entry(Record { header, body }: &Record) -> Box<Entry> {
-    Box::new(Entry { header: header.clone(), body: Some(body.clone()) })
 }
 
 /// Returns a verdict without the values that are too large to keep.
@@ -390,61 +388,22 @@ impl<'a> RegisterAttempt<'a> {
     }
 
     fn txn(&mut self, request: &StrongRequest, txn: &Txn) -> Result<Verdict, WriteError> {
-        let budget = &mut InspectionLimit::new(self.shared.settings.compared_bytes_max, None);
-        let mut failed = Vec::new();
-        for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
-            let value = self.load(key, None)?.as_ref().map(stored);
-            if decide::evaluate(value.as_ref(), condition, budget)? != Evaluation::Holds {
-                failed.push(index);
-            }
-        }
+        let budget = InspectionLimit::new(self.shared.settings.compared_bytes_max, None);
+        let mut keys =
+            StrongKeys { attempt: self, uuid: txn.uuid, budget, work_bytes: PATCH_WORK_BYTES };
+        let failed =
+            txn::compare(&mut keys, txn)?.unwrap_or_else(|| unreachable!("none is unknown"));
         if request.is_waiting && !failed.is_empty() {
             return Err(WriteError::NotYet(None));
         }
-
-        let operations = txn.branch(&failed);
-        let mut stamp = self.stamp(txn.uuid, request.origin);
-        stamp.has_siblings = Operation::are_several_writes(operations);
-        let mut work_bytes = PATCH_WORK_BYTES;
-        let mut bytes_left = txn.content_bytes_max.min(STRONG_VALUE_BYTES_MAX);
-        let mut drafts = Vec::<StrongDraft>::new();
-        let mut results = Vec::new();
-        for (index, operation) in operations.iter().enumerate() {
-            let key = operation.key();
-            let drafted = drafts.iter().find(|(other, ..)| other == key).map(|(.., it)| it.clone());
-            let Operation::Write(_, change) = operation else {
-                let value = if drafted.is_some() { drafted } else { self.load(key, None)? };
-                let value = value.filter(|it| it.header.content != Content::Tombstone);
-                value.iter().try_for_each(|it| charge(&it.header, &mut bytes_left))?;
-                results.push(OperationResult::Got(value.as_ref().map(entry)));
-                continue;
-            };
-            let old = self.load(key, txn.uuid)?;
-            if old.is_none() && matches!(change, Change::Delete) {
-                results.push(OperationResult::Deleted(false));
-                continue;
-            }
-            let write = Write {
-                key: key.clone(),
-                change: change.clone(),
-                conditions: Vec::new(),
-                uuid: None,
-            };
-            let record = self.draft(old.as_ref(), write, &stamp, &mut work_bytes);
-            let record = record.map_err(|why| why.in_operation(index, key.clone()))?;
-            results.push(match change {
-                Change::Put { .. } | Change::Touch(_) => {
-                    OperationResult::Put(stamp.uuid, record.header.version.timestamp)
-                }
-                Change::Patch(_) => {
-                    charge(&record.header, &mut bytes_left)?;
-                    OperationResult::Patched(entry(&record))
-                }
-                Change::Delete => OperationResult::Deleted(true),
-            });
-            stamp.dot = stamp.dot.next();
-            drafts.push((key.clone(), old, record));
-        }
+        let stamp = self.stamp(txn.uuid, request.origin);
+        let bytes_max = txn.content_bytes_max.min(STRONG_VALUE_BYTES_MAX);
+        let (results, writes) = txn::run(&mut keys, txn.branch(&failed), stamp, bytes_max)?;
+        let drafts = writes.into_iter().map(|Drafted { key, old, draft, .. }| {
+            let NewValue::Bytes(body) = draft.value else { unreachable!("it has its value") };
+            (key, old, Record { header: draft.header, body })
+        });
+        let drafts: Vec<_> = drafts.collect();
         self.check_room(&drafts)?;
         self.store(drafts);
         Ok(Verdict::Ran(TxnDone { failed, results }))
@@ -541,5 +500,55 @@ impl<'a> RegisterAttempt<'a> {
             self.state.write(&key, old.as_ref(), &record);
             self.made.records.push((key, record));
         }
+    }
+}
+
+/// The keys of a register, as one transaction sees them.
+struct StrongKeys<'r, 'a> {
+    attempt: &'r RegisterAttempt<'a>,
+    uuid: Option<Uuid>,
+    budget: InspectionLimit<'static>,
+    /// How much JSON its patches may still scan.
+    work_bytes: usize,
+}
+
+impl Keys for StrongKeys<'_, '_> {
+    type Record = Record;
+
+    fn evaluate(&mut self, key: &Key, condition: &Condition) -> Result<Evaluation, WriteError> {
+        let value = self.attempt.load(key, None)?.as_ref().map(stored);
+        let evaluation = decide::evaluate(value.as_ref(), condition, &mut self.budget)?;
+        // Nothing could evaluate it later.
+        Ok((evaluation == Evaluation::Holds).into())
+    }
+
+    fn header(&mut self, key: &Key) -> Result<Option<Header>, WriteError> {
+        Ok(self.attempt.load(key, None)?.map(|value| value.header))
+    }
+
+    fn value(&mut self, key: &Key) -> Result<Option<Bytes>, WriteError> {
+        Ok(self.attempt.load(key, None)?.map(|value| value.body))
+    }
+
+    fn load(&mut self, key: &Key, _: &Change) -> Result<Option<Record>, WriteError> {
+        self.attempt.load(key, self.uuid)
+    }
+
+    fn draft(
+        &mut self,
+        key: &Key,
+        old: Option<&Record>,
+        change: &Change,
+        stamp: &Stamp,
+    ) -> Result<Draft, WriteError> {
+        let write =
+            Write { key: key.clone(), change: change.clone(), conditions: Vec::new(), uuid: None };
+        let Record { header, body } =
+            self.attempt.draft(old, write, stamp, &mut self.work_bytes)?;
+        Ok(Draft { header, value: NewValue::Bytes(body), flags: stamp.flags })
+    }
+
+    fn append(&mut self, _: &Key, _: &Change, _: &Stamp) -> Result<(Key, Draft), WriteError> {
+        Err(WriteError::StrongKey)
     }
 }

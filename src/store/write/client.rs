@@ -1,23 +1,19 @@
 //! Executes client writes and transactions in a batch: read the records, [`decide`], then store the
 //! result. All checks come before the first write, so a rejected request changes nothing.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::append::Appends;
-use super::decide::{Evaluation, InspectionLimit};
+use super::decide::{Evaluation, InspectionLimit, patched_value};
+use super::txn::{self, Drafted, Keys};
 use super::{decide, retries};
-use crate::batch::WriteBatch;
+use crate::batch::{Stamp, WriteBatch};
 use crate::engine::StorageError;
-use crate::format::{Body, Draft, NewValue, Stored, history};
-use crate::types::error::charge;
-use crate::types::{
-    APPEND, Change, Entry, Operation, OperationResult, RequestId, RetryCheck, Txn, TxnDone, Write,
-    WriteError,
-};
-use kvs_core::model::{Condition, Content, Header, Key, Receipt};
+use crate::format::{Body, Draft, Stored, history};
+use crate::types::{APPEND, Change, RequestId, RetryCheck, Txn, TxnDone, Write, WriteError};
+use kvs_core::model::{Condition, Header, Key, Receipt};
 
 /// Executes a write. Returns `None` if its precomputed comparisons are stale.
 pub(super) fn write(
@@ -64,112 +60,78 @@ pub(super) fn txn(
     if let RetryCheck::Retry(response) = retries::check_retry(batch, id, None, txn.changes())? {
         return retries::replay_txn(batch, response, txn, id).map(Some);
     }
-    let mut failed = Vec::new();
-    for (index, (key, condition)) in (0_u32..).zip(&txn.compare) {
-        match evaluate(batch, key, condition, budget)? {
-            Evaluation::Holds => {}
-            Evaluation::Fails => failed.push(index),
-            Evaluation::Unknown => return Ok(None),
-        }
-    }
-
-    let operations = txn.branch(&failed);
-    let mut stamp = batch.stamp(id.and_then(RequestId::version_uuid), true);
-    stamp.has_siblings = Operation::are_several_writes(operations);
-    let mut bytes_left = txn.content_bytes_max;
-    let mut drafts = BTreeMap::new();
-    let mut order = Vec::new();
-    let mut results = Vec::new();
-    let mut appends = Appends::default();
-    for (index, operation) in operations.iter().enumerate() {
-        let key = operation.key();
-        if let Operation::Append(folder, change) = operation {
-            let (key, draft) = appends.draft(batch, folder, change, (&stamp, budget))?;
-            let receipt = Receipt::new(&draft.header, None, None);
-            results.push(OperationResult::Appended(key.clone(), Box::new(receipt)));
-            stamp.dot = stamp.dot.next();
-            drafts.insert(key.clone(), draft);
-            order.push((key, APPEND));
-            continue;
-        }
-        let Operation::Write(_, change) = operation else {
-            let entry = read_in_txn(batch, key, drafts.get(key), &mut bytes_left)?;
-            results.push(OperationResult::Got(entry.map(Box::new)));
-            continue;
-        };
-        assert!(!drafts.contains_key(key), "{key} is written twice in one transaction");
-        if let Some(id) = id {
-            // The transaction is new, so another request has written the key with this uuid.
-            if retries::remembers(&mut batch.overlay, id, Some(key))? {
-                return Err(WriteError::OtherRequest);
-            }
-            reject_stored_uuid(batch, key, id)?;
-        }
-        let current = load(batch, key, |live| change.needs_value(&live.header))?;
-        let decision = decide::apply(current.as_deref(), change, &stamp, budget);
-        let draft = match attach_value(batch, key, decision) {
-            Ok(draft) => draft,
-            Err(WriteError::NotFound) if matches!(change, Change::Delete) => {
-                results.push(OperationResult::Deleted(false));
-                continue;
-            }
-            Err(why @ (WriteError::PatchNeedsWork | WriteError::Failed(_))) => return Err(why),
-            Err(why) => return Err(why.in_operation(index, key.clone())),
-        };
-        results.push(match change {
-            Change::Put { .. } | Change::Touch(_) => {
-                OperationResult::Put(stamp.uuid, draft.header.version.timestamp)
-            }
-            Change::Patch(_) => {
-                charge(&draft.header, &mut bytes_left)?;
-                let body = patched_value(change, &draft);
-                OperationResult::Patched(Box::new(Entry { header: draft.header.clone(), body }))
-            }
-            Change::Delete => OperationResult::Deleted(true),
-        });
-        stamp.dot = stamp.dot.next();
-        drafts.insert(key.clone(), draft);
-        order.push((key.clone(), change.kind()));
-    }
-
-    // The dots were given out in this order, and the next write counts on from the last one stored.
-    let start = batch.pending.feed.len();
-    for (key, kind) in &order {
-        if let Some(draft) = drafts.remove(key) {
-            batch.put_local(key, draft, kind);
-        }
-    }
-    batch.end_unit(start);
-    appends.store(batch);
+    let mut keys = LocalKeys { batch, id, budget, appends: Appends::default() };
+    let Some(failed) = txn::compare(&mut keys, txn)? else { return Ok(None) };
+    let stamp = keys.batch.stamp(id.and_then(RequestId::version_uuid), true);
+    let (results, writes) = txn::run(&mut keys, txn.branch(&failed), stamp, txn.content_bytes_max)?;
+    keys.appends.store(batch);
     let done = TxnDone { failed, results };
     if let Some(id) = id {
         // No other request can name an entry's key together with this uuid.
-        let written = order.iter().filter(|(_, kind)| *kind != APPEND).map(|(key, _)| key);
-        retries::remember_txn(batch, id, (operations, written), done.clone());
+        let written = writes.iter().filter(|it| it.kind != APPEND).map(|it| &it.key);
+        retries::remember_txn(batch, id, written, done.clone());
     }
+    let start = batch.pending.feed.len();
+    for Drafted { key, kind, draft, .. } in writes {
+        batch.put_local(&key, draft, kind);
+    }
+    batch.end_unit(start);
     Ok(Some(done))
 }
 
-/// Reads the transaction's own `draft` for `key`, or else the live value.
-fn read_in_txn(
-    batch: &mut WriteBatch<'_>,
-    key: &Key,
-    draft: Option<&Draft>,
-    bytes_left: &mut usize,
-) -> Result<Option<Entry>, WriteError> {
-    let live = batch.live(key)?;
-    let header = match (draft, &live) {
-        (Some(draft), _) if draft.header.content != Content::Tombstone => draft.header.clone(),
-        (None, Some(stored)) => stored.header.clone(),
-        (Some(_), _) | (None, None) => return Ok(None),
-    };
-    // Check the size before loading the value.
-    charge(&header, bytes_left)?;
-    let body = match draft.map(|draft| &draft.value) {
-        Some(NewValue::Bytes(body)) => Some(body.clone()),
-        _ => live.map(|stored| batch.value(key, &stored)).transpose()?,
-    };
-    Ok(Some(Entry { header, body }))
+/// The local keys, as one request sees them.
+struct LocalKeys<'r, 'b, 'c> {
+    batch: &'r mut WriteBatch<'b>,
+    id: Option<&'r RequestId>,
+    budget: &'r mut InspectionLimit<'c>,
+    appends: Appends,
+}
+
+impl Keys for LocalKeys<'_, '_, '_> {
+    type Record = Arc<Stored>;
+
+    fn evaluate(&mut self, key: &Key, condition: &Condition) -> Result<Evaluation, WriteError> {
+        evaluate(self.batch, key, condition, self.budget)
+    }
+
+    fn header(&mut self, key: &Key) -> Result<Option<Header>, WriteError> {
+        Ok(self.batch.live(key)?.map(|live| live.header.clone()))
+    }
+
+    fn value(&mut self, key: &Key) -> Result<Option<Bytes>, WriteError> {
+        Ok(self.batch.live(key)?.map(|live| self.batch.value(key, &live)).transpose()?)
+    }
+
+    fn load(&mut self, key: &Key, change: &Change) -> Result<Option<Arc<Stored>>, WriteError> {
+        if let Some(id) = self.id {
+            // The transaction is new, so another request has written the key with this uuid.
+            if retries::remembers(&mut self.batch.overlay, id, Some(key))? {
+                return Err(WriteError::OtherRequest);
+            }
+            reject_stored_uuid(self.batch, key, id)?;
+        }
+        Ok(load(self.batch, key, |live| change.needs_value(&live.header))?)
+    }
+
+    fn draft(
+        &mut self,
+        key: &Key,
+        old: Option<&Arc<Stored>>,
+        change: &Change,
+        stamp: &Stamp,
+    ) -> Result<Draft, WriteError> {
+        let decision = decide::apply(old.map(Arc::as_ref), change, stamp, self.budget);
+        attach_value(self.batch, key, decision)
+    }
+
+    fn append(
+        &mut self,
+        folder: &Key,
+        change: &Change,
+        stamp: &Stamp,
+    ) -> Result<(Key, Draft), WriteError> {
+        self.appends.draft(self.batch, folder, change, (stamp, self.budget))
+    }
 }
 
 /// Calls [`decide::evaluate`] with the live record of `key`.
@@ -254,13 +216,6 @@ fn may_be_in_history(batch: &WriteBatch<'_>, current: &Stored, id: &RequestId) -
     // If every revision was written here, a request that wrote one would have been recognized.
     let is_only_writer = dot.actor == batch.next_dot().actor && header.ancestors().next().is_none();
     !is_only_writer || retries::has_forgotten(batch)
-}
-
-fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {
-    match (change, &draft.value) {
-        (Change::Patch(_), NewValue::Bytes(body)) => Some(body.clone()),
-        _ => None,
-    }
 }
 
 #[cfg(test)]

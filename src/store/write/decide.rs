@@ -224,6 +224,14 @@ pub(crate) fn patched(
     Ok((Content::value(content_type, &body), body))
 }
 
+/// The value that a patch has produced.
+pub(super) fn patched_value(change: &Change, draft: &Draft) -> Option<Bytes> {
+    match (change, &draft.value) {
+        (Change::Patch(_), NewValue::Bytes(body)) => Some(body.clone()),
+        _ => None,
+    }
+}
+
 fn entry(live: Option<&Stored>) -> Option<Box<Entry>> {
     live.map(|stored| Box::new(Entry { header: stored.header.clone(), body: None }))
 }

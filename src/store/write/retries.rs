@@ -3,7 +3,7 @@
 use crate::batch::WriteBatch;
 use crate::engine::{Family, StorageError};
 use crate::format::requests::{decode, request_key};
-use crate::format::{Overlay, Remembered, Stored, codec, history, log};
+use crate::format::{Overlay, Remembered, Stored, codec, db8, history, log};
 use crate::types::error::charge;
 use crate::types::{
     CURRENT_BYTES_MAX, Change, Operation, OperationResult, RequestId, RetryCheck, Txn, TxnDone,
@@ -58,8 +58,11 @@ pub(super) fn replay_txn(
     let operations = txn.branch(&done.failed);
     let mut bytes_left = txn.content_bytes_max;
     for (index, (operation, result)) in operations.iter().zip(&mut done.results).enumerate() {
-        if let (Operation::Append(folder, _), Some(id)) = (operation, id) {
-            *result = recall_append(batch, id, folder, index)?.ok_or(WriteError::OtherRequest)?;
+        if let (Operation::Append(folder, _), OperationResult::Put(..), Some(id)) =
+            (operation, &result, id)
+        {
+            let found = db8::recall_append(&mut batch.overlay, id.uuid, folder, index)?;
+            *result = found.ok_or(WriteError::OtherRequest)?;
         }
         let Some(entry) = result.entry_mut() else { continue };
         if entry.body.is_some() {
@@ -70,24 +73,6 @@ pub(super) fn replay_txn(
         }
     }
     Ok(done)
-}
-
-/// Names the response that has the key of an append. 0.5.0 can read that, but no new kind of result.
-fn append_name(folder: &Key, index: usize) -> Vec<u8> {
-    format!("{folder}/\u{1}{index}").into_bytes()
-}
-
-fn recall_append(
-    batch: &mut WriteBatch<'_>,
-    id: &RequestId,
-    folder: &Key,
-    index: usize,
-) -> Result<Option<OperationResult>, StorageError> {
-    let at = request_key(id.uuid, &append_name(folder, index));
-    let found = batch.overlay.get(Family::Requests, &at)?.map(|raw| decode(&raw)).transpose()?;
-    let Some((_, Remembered::Write(mut receipt, _))) = found else { return Ok(None) };
-    let key = receipt.patched.take().and_then(|key| Key::from_bytes(&key).ok());
-    Ok(key.map(|key| OperationResult::Appended(key, Box::new(receipt))))
 }
 
 /// Matches by content, because a touch replaces the version but keeps the value.
@@ -117,7 +102,7 @@ pub(super) fn remember_write(
 pub(super) fn remember_txn<'k>(
     batch: &mut WriteBatch<'_>,
     id: &RequestId,
-    (operations, written): (&[Operation], impl Iterator<Item = &'k Key>),
+    written: impl Iterator<Item = &'k Key>,
     mut done: TxnDone,
 ) {
     let mut bytes_left = CONTENT_BYTES_MAX;
@@ -127,18 +112,8 @@ pub(super) fn remember_txn<'k>(
             None => entry.body = None,
         }
     }
-    let mut appends = Vec::new();
-    for (index, (operation, result)) in operations.iter().zip(&mut done.results).enumerate() {
-        if let OperationResult::Appended(key, receipt) = result {
-            let patched = Some(key.as_bytes().to_vec().into());
-            let response = Remembered::Write(Receipt { patched, ..(**receipt).clone() }, None);
-            appends.push((append_name(operation.key(), index), response));
-            *result = OperationResult::Put(receipt.uuid, receipt.timestamp);
-        }
-    }
     let parts = written.map(|key| (key.as_bytes().to_vec(), Remembered::PartOfTxn));
-    // The appends come last, so that they are forgotten last.
-    remember(batch, id, parts.chain([(Vec::new(), Remembered::Txn(done))]).chain(appends));
+    remember(batch, id, parts.chain([(Vec::new(), Remembered::Txn(done))]));
 }
 
 /// Stores a request and forgets old ones to make room. The new one stays even if it exceeds the
