@@ -5,9 +5,9 @@
 #
 #   up, upgrade          make the hosts match the inventory and the keys. Stopped nodes are started.
 #                        Running ones change one at a time, while the other voters have a majority,
-#                        and one that then fails to sync is rolled back. Ends with a check of HTTPS and
-#                        of strong keys, and gives the cluster three voters if it has fewer, or as many
-#                        as it had before a removal
+#                        and one that then fails to sync is rolled back, unless it has migrated its
+#                        data. Ends with a check of HTTPS and of strong keys, and gives the cluster
+#                        three voters if it has fewer, or as many as it had before a removal
 #   status               show each node; fails unless all are in sync and serve HTTPS and strong keys
 #   remove NODE          hand a node's vote to another, stop it and take it out of the inventory
 #   renew-certs          issue new certificates from the same CA; clients notice nothing
@@ -257,7 +257,7 @@ add_program() {
     programs[$architecture]=$file
 }
 
-# Finds a kvs that can plan. The one to install may be older, in a rollback.
+# Finds a kvs that can plan. The one to install may be older, on the way back.
 find_programs() {
     local file architecture here root on_path
     here=$(uname -m) root=$(dirname "${BASH_SOURCE[0]}")/.. on_path=$(command -v kvs || true)

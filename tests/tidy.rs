@@ -76,9 +76,9 @@ fn every_write_of_the_store_is_banned_in_the_server() {
 
 /// The modules of `src/store`. Each may use only those before it.
 const STORE_LAYERS: &str = "engine types format clocks state repair shared batch write votes sites \
-    api api/admission api/audit api/clocks api/members api/system api/feed api/reports \
+    api api/admission api/audit api/clocks api/members api/system api/feed api/migration \
     api/maintenance api/holds api/disk api/readiness api/read api/write api/log api/session \
-    api/shared_reports api/sites api/votes api/backup";
+    api/reports api/sites api/votes api/backup";
 
 /// Returns the index and the name of the layer that contains a module such as `api/read/scan`.
 fn layer_of(module: &str) -> Option<(usize, &'static str)> {

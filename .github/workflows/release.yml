@@ -1,4 +1,4 @@
-# Pushing a tag such as v0.5.0 builds the archive and the Debian package for x86-64 and arm64. If CI
+# Pushing a tag such as v0.6.0 builds the archive and the Debian package for x86-64 and arm64. If CI
 # passes, it attaches them to a draft release, and publishes an image with the same binaries. A manual
 # run publishes nothing.
 #

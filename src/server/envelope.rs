@@ -13,7 +13,7 @@ use serde_json::value::RawValue;
 
 use kvs_client::api::{Base64, Envelope, RevisionBody, SupersededItem, Written};
 use kvs_core::model::{Content, ContentType, Header, Key, Receipt, Timestamp, json};
-use kvs_store::{Base, CURRENT_BYTES_MAX, Entry, Outcome, Superseded};
+use kvs_store::{Base, CURRENT_BYTES_MAX, Entry, Outcome, Report};
 
 /// The maximum number of arrays and objects that enclose a value in a response.
 const NESTING_MAX: usize = 8;
@@ -202,7 +202,7 @@ pub(crate) fn revision(revision: &kvs_store::Revision, form: ContentForm) -> Rev
     }
 }
 
-pub(crate) fn superseded(item: &Superseded, form: ContentForm) -> SupersededItem<'_> {
+pub(crate) fn superseded(item: &Report, form: ContentForm) -> SupersededItem<'_> {
     SupersededItem {
         key: item.key.clone(),
         lost: of_read(&item.key, &item.lost, form),

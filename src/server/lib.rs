@@ -10,5 +10,5 @@ pub mod http;
 pub mod node;
 pub mod ops;
 
-/// The version of this build. A release build adds its commit, as in `0.5.0+a1b2c3d4e5f6`.
+/// The version of this build. A release build adds its commit, as in `0.6.0+a1b2c3d4e5f6`.
 pub const VERSION: &str = env!("KVS_VERSION");

@@ -15,7 +15,7 @@
 //! | [`Clocks`] | clocks that may be wrong |
 //! | [`feed::Feed`] | watching changes |
 //! | [`Past`] | reading keys as they were |
-//! | [`LossReports`] | writes that have lost a merge |
+//! | [`Reports`] | writes that have lost a merge |
 //! | [`StoredSystemSet`] | revocations and gossip keys |
 //! | [`WriteAdmission`], [`Disk`] | whether the node takes writes, and whether it can |
 //! | [`Maintenance`] | background tasks |
@@ -47,9 +47,10 @@ mod tests;
 #[cfg(any(test, feature = "test-util"))]
 pub mod layout {
     pub use super::format::context::decode_run;
-    pub use super::format::log::entry_number as report_number;
-    pub use super::format::lost::is_member_report;
-    pub use super::format::meta::{GRANT, Grant, decode as decode_meta, encode as encode_meta};
+    pub use super::format::meta::{
+        GRANT, Grant, REPORTS, decode as decode_meta, encode as encode_meta,
+    };
+    pub use super::format::reports::{ReportCounts, decode_report, is_member_report, parse_place};
     pub use super::format::stored::{
         Body, LocalFlags, Revisions, Stored, Touched, ValueName, decode_summary, value_name,
     };
@@ -63,9 +64,8 @@ pub use api::log::{Acknowledged, LogPage, LogQuery};
 pub use api::read::children::{ChildEntry, ChildPlace};
 pub use api::read::past::{Difference, Past, PastError};
 pub use api::readiness::ReadyFor;
-pub use api::reports::LossReports;
+pub use api::reports::Reports;
 pub use api::session::{ContextSnapshot, Exchange, ExchangeError, SyncSessions};
-pub use api::shared_reports::{SharedReport, SharedReports};
 pub use api::sites::attempts::Attempt;
 pub use api::sites::outbox::Outbox;
 pub use api::sites::queue::{Cut, SendQueue, Taken, Unit};
@@ -79,7 +79,6 @@ pub use clocks::{ClockReading, ClockVote, VoterTime};
 #[cfg(any(test, feature = "test-util"))]
 pub use engine::memory;
 pub use engine::{Pinned, StorageError, rocks};
-pub use format::lost::Reporter;
 pub use format::{LostWrite, QuorumView};
 pub use kvs_core::model::status::NodeMode;
 pub use repair::damage::{Damage, visit_values};
@@ -89,8 +88,8 @@ pub use sites::on_site::HubMergeResult;
 pub use state::{Holds, OverQuota, Usage, identity};
 pub use types::{
     BASE_BYTES_MAX, Base, CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult,
-    NotReady, Operation, OperationResult, Outcome, Page, PatchChange, Revision, Settings,
-    StorageFault, Superseded, SupersededPage, Txn, TxnDone, Write, WriteError,
+    NotReady, Operation, OperationResult, Outcome, Page, PatchChange, Report, ReportPage, Reporter,
+    Revision, Settings, StorageFault, Txn, TxnDone, Write, WriteError,
 };
 pub use votes::state::visit_votes;
 pub use votes::{

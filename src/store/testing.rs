@@ -5,20 +5,22 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use uuid::Uuid;
 
+use crate::api::reports::index::Indexer;
 use crate::engine::rocks::{Rocks, RocksSettings};
 use crate::engine::{Changes, EngineEntry, Family, StorageError};
 use crate::format::Verifier;
-use crate::format::lost::parse_key;
-use crate::format::reports;
+use crate::format::let_go;
 use crate::state::CachedMeta;
 use crate::state::CausalState;
 use crate::state::FeedWindow;
-use crate::state::OwnReports;
 use crate::state::Tree;
-use crate::{Change, Lifetime, LostWrite, MergeResult, Store, SyncSessions, Write, WriteError};
-use kvs_core::model::{Condition, ContentType, Expected, Header, Key, Record};
+use crate::state::reports::ReportIndex;
+use crate::{
+    Change, Lifetime, MergeResult, ReportPage, Reporter, Reports, Store, SyncSessions, Write,
+    WriteError,
+};
+use kvs_core::model::{Condition, ContentType, Expected, Header, Key, Prefix, Record};
 
 impl Store {
     /// Recomputes [`Self::fingerprint`] from all records. No write may be in progress.
@@ -57,14 +59,11 @@ impl Store {
             let marker =
                 stored.marker.verify_sum(self.shared.settings.merkle_key, tree.merkle.root().all);
             let marker = marker.expect("the last commit left these records");
-            let CachedMeta { due, discarded_from, .. } = cached;
-            assert_eq!(CachedMeta { marker, discarded_from, due, ..stored }, cached);
-            let reports = OwnReports::load(engine, cached.reports.first);
-            assert_eq!(reports.expect("the reports can be read"), *self.shared.own_reports.lock());
+            assert_eq!(CachedMeta { marker, due: cached.due, ..stored }, cached);
             let mut problems = Vec::new();
             let mut report = |found| problems.push(found);
             let mut check = Verifier::new(engine, &|_| {}, &mut report);
-            reports::verify(&mut check).expect("the reports can be read");
+            let_go::verify(&mut check).expect("the reports can be read");
             assert_eq!(problems, []);
             let stored = CausalState::load(engine).expect("the context can be read");
             assert_eq!(
@@ -116,10 +115,15 @@ impl FromIterator<EngineEntry> for Changes {
     }
 }
 
-impl LostWrite {
-    /// Whether the record under `key` is about the lost write `uuid`.
-    pub fn describes(key: &Key, uuid: Uuid) -> bool {
-        parse_key(key).is_some_and(|(_, found)| found == uuid)
+impl Reports<'_> {
+    /// Lists all of this node's own reports, without the index that the node uses. This blocks.
+    pub fn own_now(self) -> ReportPage {
+        let mut indexer = Indexer { store: self.store, index: &mut ReportIndex::default() };
+        indexer.update_members().unwrap();
+        let mut page = indexer.page(&Prefix::all(), None, (usize::MAX, usize::MAX)).unwrap();
+        page.items.retain(|report| report.by == Reporter::Own);
+        page.truncated |= self.store.shared.cached_meta().reports.has_evicted;
+        page
     }
 }
 

@@ -5,7 +5,7 @@
 #
 # Builds the package twice to check that it is reproducible. Then installs it, writes data, kills
 # the node, upgrades the package, purges it and makes it a site, whose follower an unprivileged user
-# attacks. With --old, the binary of the previous release, it also rolls the site back to that package and
+# attacks. With --old, the binary of the previous release, it also takes the site back to that package and
 # upgrades it again. Requires root and docker.io.
 # Exit status: 0 passed, 1 failed, 2 usage error, 3 missing prerequisite.
 set -euo pipefail
@@ -192,10 +192,14 @@ on 'cp /usr/bin/kvs /srv/kvs'
 hub='KVS_URL=http://127.0.0.1:8081 /srv/kvs'
 install() { on "dpkg --install /srv/$1.deb" 2>&1 || fail "cannot install $1.deb"; }
 
+on "kvs leave shop && systemctl stop kvs && rm -r /var/lib/kvs/data &&
+    sed -i \"s|^KVS_JOIN=.*|KVS_JOIN=\$($hub site rekey shop)|\" /etc/kvs/environment" >/dev/null 2>&1 ||
+    fail "cannot retire and rekey the site"
 install old >/dev/null
+on 'systemctl start kvs'
 apply four >/dev/null
 runs four
-printf 'rolled back to %s with the new settings in place\n' "$version"
+printf 'went back to %s with the new settings in place\n' "$version"
 
 install later >/dev/null
 apply five >/dev/null

@@ -17,7 +17,7 @@ use kvs_core::proto::context::Run;
 use kvs_runtime::clock::{Clock, Source};
 use kvs_runtime::telemetry::Metrics;
 use kvs_store::engine::{Changes, Engine, EngineEntry, Family, Fill, ScanVisitor, StorageError};
-use kvs_store::layout::{self, GRANT, Grant, Stored};
+use kvs_store::layout::{self, GRANT, Grant, REPORTS, ReportCounts, Stored};
 use kvs_store::memory::Memory;
 use rand::RngExt;
 use rand::rngs::StdRng;
@@ -196,8 +196,10 @@ impl Disk {
                 grant = Some(decode_grant(value));
             } else if *family == Family::CausalContext {
                 seen.extend(value.as_ref().and_then(|value| layout::decode_run(key, value)));
-            } else if *family == Family::Superseded && value.is_some() {
-                reports += usize::from(layout::report_number(key).is_some());
+            } else if (*family, key.as_slice()) == (Family::Meta, REPORTS.as_bytes()) {
+                let before = self.memory.get(Family::Meta, key).expect("it is in memory");
+                reports =
+                    made_reports(value.as_ref()).saturating_sub(made_reports(before.as_ref()));
             }
         }
         if has_strong && records.is_empty() {
@@ -401,6 +403,12 @@ impl Disk {
     fn readable(&self) -> Result<(), StorageError> {
         if self.is_readable() { Ok(()) } else { Err(broken("read")) }
     }
+}
+
+/// How many reports a node has made, by this meta entry.
+fn made_reports(counts: Option<&Bytes>) -> usize {
+    let decode = |raw: &Bytes| layout::decode_meta::<ReportCounts>(REPORTS, raw).expect("counts");
+    counts.map_or(0, |raw| usize::try_from(decode(raw).last).expect("a small number"))
 }
 
 fn decode_grant(raw: &[u8]) -> Grant {

@@ -27,7 +27,7 @@ impl Header {
     /// with it.
     ///
     /// The flag is the write's own dot at the start of its ancestry. So it is stored, hashed and sent
-    /// with the record, even by 0.5.0, for which it changes nothing.
+    /// with the record.
     pub fn is_in_txn(&self) -> bool {
         self.ancestry.0.first() == Some(&self.dot)
     }

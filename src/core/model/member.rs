@@ -393,16 +393,16 @@ mod tests {
     #[test]
     fn node_names_follow_the_rules_for_host_names() {
         for name in ["n", "n1.example", "N-1-", "1", &"n".repeat(63)] {
-            assert_eq!(member(name, "0.5.0").check(), Ok(()), "{name}");
+            assert_eq!(member(name, "0.6.0").check(), Ok(()), "{name}");
         }
         for name in ["", "-n", ".n", "a b", "a_b", "n\n", "ü", &"n".repeat(64)] {
-            assert_eq!(member(name, "0.5.0").check(), Err(BAD_NAME), "{name:?}");
+            assert_eq!(member(name, "0.6.0").check(), Err(BAD_NAME), "{name:?}");
         }
     }
 
     #[test]
     fn software_versions_are_visible_and_short() {
-        for software in ["", "0.5.0", "0.5.0-rc.1+x", &"1".repeat(32)] {
+        for software in ["", "0.6.0", "0.6.0-rc.1+x", &"1".repeat(32)] {
             assert_eq!(member("n", software).check(), Ok(()), "{software}");
         }
         for software in ["0 1", "1\n", "ü", &"1".repeat(33)] {

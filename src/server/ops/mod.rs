@@ -13,7 +13,7 @@
 //! - `health` takes the heartbeats of a site's followers, and checks the site.
 //!
 //! Everything else has a handle of its own, which builds on an `Ops`:
-//! - `Lists` reads prefixes, and `LostWrites` the writes that were superseded.
+//! - `Lists` reads prefixes, and `Reports` the writes that were lost.
 //! - `RolloutReader` compares a prefix with its manifest and the followers' statuses.
 //! - `NodeStatus` describes the node, `Admin` changes it, and `Backups` copies it.
 //! - [`Consul`] has the operations of Consul's API.
@@ -31,11 +31,11 @@ mod list;
 mod log;
 mod past;
 mod read;
+mod reports;
 mod restored;
 mod rollout;
 mod shared;
 mod status;
-mod superseded;
 mod txn;
 mod watch;
 mod write;
@@ -55,6 +55,7 @@ pub(crate) use kvs_cluster::peer::{Tunnel, websocket_accept};
 pub(crate) use list::{ITEMS_MAX, Listing, Lists, RangeConditions, Scan, ScanStream};
 pub(crate) use log::LogOptions;
 pub(crate) use read::{Read, ReadConditions, ReadOutcome, ResponseContent};
+pub(crate) use reports::{NamedReport, Reports};
 pub(crate) use rollout::RolloutReader;
 use shared::access::{AccessControl, WritesInFlight};
 pub(crate) use shared::access::{Caller, ClientConnection, Right, Rights};
@@ -74,7 +75,6 @@ pub(crate) use shared::seen::Seen;
 pub(crate) use shared::strong::Consistency;
 use shared::waiting::WaitLimits;
 pub(crate) use status::{MetricsFormat, NodeStatus};
-pub(crate) use superseded::{LossReport, LostWrites, ReportCursor};
 pub(crate) use txn::check_list_length;
 pub(crate) use watch::{Event, NOWHERE, WatchOptions};
 pub(crate) use write::Intent;
@@ -84,8 +84,8 @@ use kvs_core::model::{Member, NodeId};
 use kvs_runtime::clock::Clock;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
+use kvs_store::Store;
 use kvs_store::feed::FeedPosition;
-use kvs_store::{SharedReports, Store};
 
 /// The operations of one node, and the limits that all requests share.
 pub struct Ops {
@@ -105,7 +105,6 @@ pub struct Ops {
     /// Locked during an atomic prefix delete.
     atomic_delete: Arc<Mutex<()>>,
     admin_queues: admin::Queues,
-    shared_reports: Arc<Mutex<SharedReports>>,
     /// Writes that keep running after their client has disconnected.
     detached: TaskTracker,
     /// Ends watches and waiting requests on shutdown.
@@ -145,7 +144,6 @@ impl Ops {
             site_limits: SiteLimits::new(),
             atomic_delete: Arc::default(),
             admin_queues: admin::Queues::default(),
-            shared_reports: Arc::default(),
             detached: TaskTracker::new(),
             stop: CancellationToken::new(),
             node,

@@ -16,14 +16,14 @@ use tokio::time::timeout;
 
 use super::shared::access::Caller;
 use super::shared::error::Error;
-use super::shared::memory::{self, CONTENT_FACTOR, Reserved, SHOWN_BYTES_MAX};
+use super::shared::memory::{self, CONTENT_FACTOR, Reserved};
 use super::shared::waiting::WaitSlot;
 use super::{Lists, Ops, ResponseContent, Scan, ScanStream};
 use kvs_client::api::WATCH_HEARTBEAT;
 use kvs_core::model::record::RecordHash;
 use kvs_core::model::{Content, Header, Key, Prefix};
 use kvs_store::feed::{Cause, FeedEntry, FeedPosition, Missed, WatchedChange, Watcher};
-use kvs_store::{Base, CURRENT_BYTES_MAX, Causal, Entry, StorageError, Superseded};
+use kvs_store::{Base, CURRENT_BYTES_MAX, Causal, Entry, Report, Reporter, StorageError};
 
 /// A position that belongs to no node, and therefore causes a `reset`. A mirror's list has it, so
 /// that a client that is cut off halfway starts over.
@@ -42,7 +42,7 @@ pub(crate) enum Event<'a> {
     BarePut(&'a Key, &'a Header),
     Delete(&'a Key, &'a Header),
     Expire(&'a Key, &'a Header),
-    Superseded(Box<Superseded>),
+    Superseded(Box<Report>),
     /// The watcher must forget what it knows, and read the keys again unless it is a mirror.
     Reset,
     /// A mirror has the values as they were at the end of some commit.
@@ -346,7 +346,7 @@ impl Watch {
         let FeedEntry { key, header, cause, .. } = entry;
         match (cause, &header.content) {
             (Cause::Superseded { report }, _) => {
-                Event::Superseded(Box::new(self.load_lost_write(*report, key, header).await))
+                Event::Superseded(Box::new(self.load_report(*report, key, header).await))
             }
             (Cause::Expiry, _) => Event::Expire(key, header),
             (Cause::ObservedRemove, _) | (_, Content::Tombstone) => Event::Delete(key, header),
@@ -377,17 +377,20 @@ impl Watch {
     }
 
     /// Loads the report of a lost write, omitting large values.
-    async fn load_lost_write(&self, report: u64, key: &Key, header: &Header) -> Superseded {
-        let mut item = self.load_report(report).await.unwrap_or_else(|| Superseded {
-            // The report was dismissed, or evicted to make room for newer ones.
-            key: key.clone(),
-            at: self.ops.clock().now(),
-            causal: Causal::Unknown,
-            txn: None,
-            lost: Entry { header: header.clone(), body: None },
-            winner: None,
-            base: Base::Unknown,
-        });
+    async fn load_report(&self, number: u64, key: &Key, header: &Header) -> Report {
+        let found = self.ops.store().reports().get(number, key, header.version.uuid).await;
+        let mut item =
+            found.inspect_err(log_unreadable).unwrap_or(None).unwrap_or_else(|| Report {
+                // The report was dismissed, or evicted to make room for newer ones.
+                by: Reporter::Own,
+                key: key.clone(),
+                at: self.ops.clock().now(),
+                causal: Causal::Unknown,
+                txn: None,
+                lost: Entry { header: header.clone(), body: None },
+                winner: None,
+                base: Base::Unknown,
+            });
         // An event has room for two values. `/superseded` has the third.
         item.base = Base::Unknown;
         for entry in std::iter::once(&mut item.lost).chain(&mut item.winner) {
@@ -396,14 +399,6 @@ impl Watch {
             }
         }
         item
-    }
-
-    async fn load_report(&self, number: u64) -> Option<Superseded> {
-        let store = self.ops.store();
-        let before = FeedPosition { position: number.saturating_sub(1), ..store.feed().position() };
-        let page = store.reports().page(&Prefix::all(), Some(before), 1, SHOWN_BYTES_MAX).await;
-        let page = page.inspect_err(log_unreadable).ok()?;
-        if page.next.position == number { page.items.into_iter().next() } else { None }
     }
 }
 

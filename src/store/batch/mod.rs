@@ -6,7 +6,7 @@ mod base;
 mod clocks;
 pub(crate) mod context;
 mod records;
-mod report_log;
+mod report_rows;
 pub(crate) mod reports;
 mod restamp;
 mod site_time;
@@ -24,7 +24,7 @@ use crate::format::records::has_value;
 use crate::format::{Cause, FeedEntry, Log, Overlay, RecordSum, Stored, Summand, meta};
 use crate::shared::Shared;
 use crate::state::{
-    AuditedWrite, Author, CachedMeta, FeedBlock, OwnReports, SpanChanges, VoteChanges, restored,
+    AuditedWrite, Author, CachedMeta, FeedBlock, SpanChanges, VoteChanges, restored,
 };
 use crate::types::{Causal, Change, WriteError};
 pub(crate) use clocks::Stamp;
@@ -77,9 +77,10 @@ pub(crate) struct Pending {
     /// Dots to remove from the context.
     pub forgotten: CausalContext,
     new_actors: Vec<u64>,
-    /// The internal records that have yet to be written or deleted for reports.
-    pub shared_reports: Vec<(Key, Option<bytes::Bytes>)>,
-    pub own_reports: OwnReports,
+    /// The internal records that are written at the end of the current job.
+    pub deferred: Vec<(Key, Option<bytes::Bytes>)>,
+    /// The new `let_go` reports of a member, with their numbers.
+    let_go: Vec<(u64, bytes::Bytes)>,
     pub feed: Vec<FeedEntry>,
     /// The parts of `feed` that are units.
     pub units: Vec<Range<usize>>,
@@ -176,8 +177,8 @@ impl<'a> WriteBatch<'a> {
 
     /// Makes the batch's changes durable.
     pub(crate) fn commit(mut self) -> Result<Pending, CommitError> {
-        // This writes records, so it comes before everything that is derived from them.
-        self.finish_shared_reports();
+        debug_assert!(self.pending.deferred.is_empty(), "the last job has not been finished");
+        self.finish_let_go().unwrap_or_else(|error| self.overlay.fail(error));
         let old = self.shared.cached_meta();
         let new = self.pending.cached_meta;
         if new.requests != old.requests {
@@ -224,7 +225,6 @@ impl<'a> WriteBatch<'a> {
                 _ => CommitError::Unknown(error),
             })?;
         }
-        self.shared.own_reports.lock().apply(&self.pending.own_reports);
         Ok(self.pending)
     }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Pending, WriteBatch};
 use crate::engine::{Family, StorageError};
-use crate::format::lost::is_member_report;
+use crate::format::reports::is_member_report;
 use crate::format::stored::value_name;
 use crate::format::values::{blob_key, drop_value};
 use crate::format::{

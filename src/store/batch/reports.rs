@@ -3,13 +3,12 @@
 use bytes::Bytes;
 
 use super::WriteBatch;
-use crate::format::{Cause, Stored, StoredReport};
-use crate::shared::Shared;
+use crate::format::{Cause, LostWrite, Stored};
 use crate::types::{Base, Causal};
 use kvs_core::model::causality::Causality;
 use kvs_core::model::internal::{SITES, UNDONE};
 use kvs_core::model::log::EntryId;
-use kvs_core::model::{Header, Key, SiteNumber};
+use kvs_core::model::{Header, Key, Record, SiteNumber};
 
 impl WriteBatch<'_> {
     /// Reports the current record of `key` as lost. The caller must then replace or remove it.
@@ -39,14 +38,13 @@ impl WriteBatch<'_> {
             }
             Err(error) => return self.overlay.fail(error),
         };
-        let report = StoredReport {
+        let report = LostWrite {
             key: key.clone(),
             at: self.now,
             causal,
             in_txn: lost.flags.in_txn,
-            lost: lost.header.clone(),
             winner: winner.cloned(),
-            has_value: !value.is_empty(),
+            lost: Record { header: lost.header.clone(), body: value },
         };
         let may_read = self.shared.sites.scope().is_none_or(|scope| scope.reads(key));
         let base = match winner.filter(|_| causal != Causal::LetGo && may_read) {
@@ -56,10 +54,28 @@ impl WriteBatch<'_> {
             }),
             None => Base::Unknown,
         };
-        let Some(number) = self.append_report(report, value, base) else { return };
+        let number = self.add_report(report, base);
         self.pending.reported.push(causal);
         self.announce(key, &lost.header, Cause::Superseded { report: number });
         self.mark_superseded(key, lost);
+    }
+
+    /// Keeps a report that this site has made under an earlier number, whose folder it no longer
+    /// shares. If no hub has seen it, it is made again. Does nothing for other keys.
+    pub(crate) fn adopt_report(&mut self, place: &Key, record: &Stored, is_seen: bool) {
+        if let Some(site) = self.shared.settings.site
+            && SiteNumber::of_report(place).is_some_and(|it| it != SiteNumber::within(site))
+            && let Ok(value) = self.value(place, record)
+            && let Some((report, base)) = LostWrite::decode(&value)
+        {
+            let may_read = self.shared.sites.scope().is_some_and(|scope| scope.reads(&report.key));
+            let base = if may_read { base } else { Base::Unknown };
+            if is_seen {
+                self.add_local_report(report, base);
+            } else {
+                self.add_report(report, base);
+            }
+        }
     }
 
     /// Keeps a site's settings that have lost to a concurrent change, so that every member can show
@@ -76,7 +92,7 @@ impl WriteBatch<'_> {
             && let Ok(undone) = Key::parse(&format!("{UNDONE}/{name}"))
         {
             let value = self.value(key, lost).ok();
-            self.pending.shared_reports.push((undone, value));
+            self.pending.deferred.push((undone, value));
         }
     }
 
@@ -116,8 +132,7 @@ impl WriteBatch<'_> {
     pub(crate) fn is_local(&self, write: &Header) -> bool {
         // A site is also the origin of the strong writes that the voters have made for it.
         let is_by_voters = self.shared.is_site() && SiteNumber::of_actor(write.dot.actor).is_none();
-        let Shared { identity, former_ids, .. } = self.shared;
-        !is_by_voters && (write.origin == identity.node || former_ids.contains(&write.origin))
+        !is_by_voters && self.shared.has_had_id(write.origin)
     }
 }
 

@@ -42,7 +42,7 @@ pub enum Family {
     /// Recent changes, by feed position.
     Feed,
     /// Reports of superseded writes, and their values.
-    Superseded,
+    Reports,
     /// Saved parts of the Merkle tree, by their first key.
     Merkle,
     /// The node's identity, member list and other metadata.
@@ -61,7 +61,7 @@ impl Family {
         Self::CausalContext,
         Self::Requests,
         Self::Feed,
-        Self::Superseded,
+        Self::Reports,
         Self::Merkle,
         Self::Meta,
     ];
@@ -78,7 +78,7 @@ impl Family {
             Self::CausalContext => "context",
             Self::Requests => "requests",
             Self::Feed => "feed",
-            Self::Superseded => "superseded",
+            Self::Reports => "superseded",
             Self::Merkle => "merkle",
             Self::Meta => "meta",
         }

@@ -6,7 +6,7 @@ use uuid::Uuid;
 
 use super::StorageError;
 
-/// An error opening a data directory. The directory is left unchanged.
+/// An error opening a data directory. Its data is left unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// The engine failed, or an entry is damaged.

@@ -44,7 +44,7 @@ pub struct Verified {
     pub requests: u64,
     /// Changes in the feed.
     pub changes: u64,
-    /// Reports of superseded writes.
+    /// Reports of lost writes.
     pub reports: u64,
     /// The fingerprint of all records, or `None` if the cluster's keys were not supplied.
     pub fingerprint: Option<[u8; 32]>,

@@ -162,7 +162,7 @@ pub(super) fn verify_totals(check: &mut Verifier<'_>, actual: Totals) {
 mod tests {
     use super::*;
     use crate::tests::START;
-    use crate::verify::tests::{filled, plant, stored};
+    use crate::verify::tests::{filled, plant, report_place, stored};
 
     #[tokio::test]
     async fn verify_finds_wrong_runs_and_totals() {
@@ -171,7 +171,9 @@ mod tests {
         // Cut the run of local writes short.
         let dot = stored(&engine, "swept").header.dot;
         let [first, last] = [Dot::new(dot.actor, 1), dot].map(|dot| dot_bytes(dot).concat());
-        plant(&engine, Family::CausalContext, &first, Some(&last), &[("context", "expires")]);
+        let report = report_place(&engine);
+        let missing = [("context", "expires"), ("context", report.as_str())];
+        plant(&engine, Family::CausalContext, &first, Some(&last), &missing);
         let totals: Totals = meta::get(engine.as_ref(), meta::TOTALS).unwrap().unwrap();
         let early = Timestamp::saturating(START + 50_000_000 - 1);
         for wrong in [

@@ -1,13 +1,12 @@
-//! A numbered log with a size limit, shared by the feed, the lost-write reports and the remembered
-//! requests.
+//! A numbered log with a size limit, shared by the feed and the remembered requests.
 //!
 //! | key | value |
 //! |---|---|
 //! | `0`, number | an entry: one or more items, numbered consecutively from there |
 //! | `1`, name | an attachment, which is added and removed together with an entry |
 //!
-//! Numbers start at 1, and only reports have gaps. The owner enforces its limit by popping old entries
-//! in the same transaction that appends new ones.
+//! Numbers start at 1. The owner enforces its limit by popping old entries in the same transaction that
+//! appends new ones.
 
 use serde::{Deserialize, Serialize};
 
@@ -46,7 +45,7 @@ pub(crate) fn entry_key(number: u64) -> [u8; 9] {
 }
 
 /// Returns the number of a log entry, or `None` for any other key.
-pub fn entry_number(key: &[u8]) -> Option<u64> {
+pub(super) fn entry_number(key: &[u8]) -> Option<u64> {
     key.strip_prefix(&[ENTRY])?.try_into().ok().map(u64::from_be_bytes)
 }
 

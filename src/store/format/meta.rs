@@ -47,7 +47,7 @@ pub(crate) const MACHINE_WAS_RIGHT: &str = "machine_was_right";
 /// On a site, the number of times that keys have left it since its files were last wiped. Releases
 /// before 0.6.0 have neither counted nor wiped.
 pub(crate) const UNWIPED: &str = "unwiped";
-/// The date of the terms for which [`UNWIPED`] holds. It falls behind during a rollback.
+/// The date of the terms for which [`UNWIPED`] holds.
 pub(crate) const UNWIPED_TERMS: &str = "unwiped_terms";
 /// On a site, how often it has tried to send its backlog in one unit, and when it first did.
 pub(crate) const UPLOAD_ATTEMPTS: &str = "upload_attempts";
@@ -64,9 +64,10 @@ pub(crate) const SYSTEM: &str = "system";
 pub(crate) const MODE: &str = "mode";
 /// The feed's epoch, its first position, and the boot id at its start.
 pub(crate) const FEED_EPOCH: &str = "feed_epoch";
-// The extents of two logs.
+/// The extent of the log of remembered requests.
 pub(crate) const REQUESTS: &str = "requests";
-pub(crate) const REPORTS: &str = "superseded";
+/// The [`ReportCounts`](super::ReportCounts).
+pub const REPORTS: &str = "reports";
 
 /// The allocation limit for decoding the system set. It fits the maximum number of revocations and
 /// gossip keys.

@@ -7,26 +7,28 @@
 //! | [`expiry`] | indexes by time |
 //! | [`context`] | the writes this node has seen |
 //! | [`requests`] | responses kept for retries |
-//! | [`reports`], [`lost`] | writes that lost a merge |
+//! | [`reports`], [`let_go`] | reports of writes that lost a merge |
 //! | [`feed`] | recent changes, in commit order |
 //! | [`merkle`] | saved parts of the Merkle tree, for a quick start |
 //! | [`commits`] | the marker that shows that no commit is missing |
 //! | [`votes`] | the configuration of voters, and this node's votes |
 //! | [`subjects`] | who wrote a site's own records |
 //! | [`meta`] | single values |
+//! | [`db8`] | rows that only the previous format has |
 //!
-//! Requests, reports and the feed are all built on [`log`]. Rows are written to an [`Overlay`].
+//! Requests and the feed are both built on [`log`]. Rows are written to an [`Overlay`].
 
 pub(crate) mod check;
 pub(crate) mod codec;
 pub(crate) mod commits;
 pub(crate) mod context;
+pub(crate) mod db8;
 pub(crate) mod expiry;
 pub(crate) mod feed;
 mod header;
 pub(crate) mod history;
+pub(crate) mod let_go;
 pub(crate) mod log;
-pub(crate) mod lost;
 pub(crate) mod merkle;
 pub(crate) mod meta;
 mod overlay;
@@ -50,13 +52,12 @@ pub(crate) use feed::StoredEpoch;
 pub use feed::{Cause, FeedEntry};
 use kvs_core::model::Key;
 pub(crate) use log::Log;
-pub use lost::LostWrite;
-pub(crate) use lost::MemberReport;
 pub(crate) use merkle::{Boundary, RangeSums, Span, StoredLeaf, Summand};
 pub(crate) use meta::{Grant, MetaChanges};
 pub(crate) use overlay::Overlay;
 pub(crate) use records::{Draft, KeyBounds, NewValue};
-pub(crate) use reports::StoredReport;
+pub(crate) use reports::MemberReport;
+pub use reports::{LostWrite, ReportCounts};
 pub(crate) use requests::Remembered;
 pub(crate) use stored::{Body, Charge, LocalFlags, Revisions, Stored, Touched};
 pub use votes::QuorumView;

@@ -13,6 +13,7 @@ use bytes::Bytes;
 use super::check::{HARMLESS, REPAIR, Verifier};
 use super::commits::CommitMarker;
 use super::context::Totals;
+use super::reports::parse_place;
 use super::stored::{Body, LocalFlags, Stored, Summary, matches_content};
 use super::values::{blob_key, owner_of};
 use super::{checked_key, context, expiry, history, missing_value, scan_while, stored};
@@ -90,6 +91,7 @@ pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
                 None => sum.count += 1,
             }
             let key = checked_key(key)?;
+            check.done.reports += u64::from(!stored.is_dead() && parse_place(&key).is_some());
             context::verify_record(check, &key, &stored);
             expiry::verify_record(check, &key, &stored);
             totals.add(&key, &stored);

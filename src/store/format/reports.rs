@@ -1,158 +1,148 @@
-//! Lost-write reports: a [`log`] of the writes that lost a merge.
+//! Reports of lost writes. Each is a replicated record, apart from those in [`let_go`](super::let_go).
 //!
-//! A report is stored in the same transaction as its merge. The lost value and the base are
-//! attachments, so listing reports only reads the values on the requested page. A gap in the numbers tells a reader
-//! that reports were dropped to make room, so a dismissed report leaves an empty entry behind.
+//! | key | value |
+//! |---|---|
+//! | `.kvs/lost/SITE/NUMBER.UUID` | a [`LostWrite`], followed by its [`Base`] if that is known |
+//! | `.kvs/reports/HASH.UUID.NUMBER` | a [`MemberReport`] |
+//!
+//! The key is the report's *place*. `NUMBER` counts the reports of one node, and `HASH` stands for the
+//! key of the lost write. A site's reports count against its quota.
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+use uuid::Uuid;
 
-use super::check::{HARMLESS, Verifier};
-use super::codec::DECODE_BYTES_MAX;
-use super::log::{KEY_BYTES, Log};
-use super::lost::if_intact;
-use super::overlay::Overlay;
 use super::stored::matches_content;
-use super::{codec, log, meta, scan_while};
-use crate::engine::{Engine, Family, StorageError, or_damage};
-use crate::types::{Base, CURRENT_BYTES_MAX, Causal};
-use kvs_core::model::{Header, Key, Timestamp};
+use crate::types::{Base, Causal, Entry, Report, Reporter};
+use kvs_core::model::internal::MEMBER_REPORTS;
+use kvs_core::model::{Header, Key, NodeId, Record, SiteNumber, Timestamp};
 use kvs_core::proto::wire;
 
-pub(crate) const FAMILY: Family = Family::Superseded;
+/// What `kvs verify` says about a damaged report.
+pub(super) const ADVICE: &str = "records are not affected, but `kvs superseded` may be incomplete";
 
-pub(crate) fn value_key(number: u64) -> Vec<u8> {
-    [[log::ATTACHMENT].as_slice(), &number.to_be_bytes()].concat()
+/// What a node counts about its reports.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportCounts {
+    /// The number of its latest report.
+    pub last: u64,
+    /// Whether it has ever deleted a report's record to make room.
+    pub has_evicted: bool,
+    /// The size of its `let_go` reports.
+    pub let_go_bytes: u64,
+    /// The number of the latest `let_go` report that it has dropped to make room, or zero.
+    pub let_go_dropped: u64,
 }
 
-/// A report has this attachment unless its base is unknown.
-pub(crate) fn base_key(number: u64) -> Vec<u8> {
-    [[log::ATTACHMENT, b'b'].as_slice(), &number.to_be_bytes()].concat()
+/// The part of a report that members and sites store alike.
+///
+/// Its format is frozen.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LostWrite {
+    /// See [`Report::key`].
+    pub key: Key,
+    /// See [`Report::at`].
+    pub at: Timestamp,
+    /// See [`Report::causal`].
+    pub causal: Causal,
+    /// Whether the lost write was part of a transaction.
+    pub in_txn: bool,
+    /// The winning write, if any.
+    pub winner: Option<Header>,
+    /// The lost write. Its value is empty if it was damaged or dropped.
+    pub lost: Record,
 }
 
-pub(crate) fn decode_base(raw: Option<&[u8]>) -> Base {
-    raw.and_then(|raw| wire::decode(raw).ok()).map_or_default(if_intact)
+impl LostWrite {
+    /// Decodes a site's report. A stolen site can make up any of it, including the key and the origins.
+    pub(crate) fn decode(value: &[u8]) -> Option<(Self, Base)> {
+        let without_base = |_| wire::decode(value).map(|report| (report, Base::Unknown));
+        wire::decode(value).or_else(without_base).ok()
+    }
+
+    /// Encodes a site's report.
+    pub(crate) fn encode(&self, base: &Base) -> Vec<u8> {
+        if *base == Base::Unknown { wire::encode(self) } else { wire::encode(&(self, base)) }
+    }
+
+    fn into_report(self, base: Base, by: Reporter) -> Report {
+        let Self { key, at, causal, in_txn, winner, lost } = self;
+        let txn = in_txn.then_some(lost.header.version.uuid);
+        let lost = Entry { body: lost.is_intact().then_some(lost.body), header: lost.header };
+        let winner = winner.map(|header| Entry { header, body: None });
+        Report { by, key, at, causal, txn, lost, winner, base: if_intact(base) }
+    }
 }
 
-/// The stored form of `Superseded`.
+/// A wrong base would make a merge wrong, whereas an unknown one only prevents it.
+fn if_intact(base: Base) -> Base {
+    let is_intact =
+        |it: &Entry| it.body.as_ref().is_some_and(|body| matches_content(&it.header.content, body));
+    if base.entry().is_none_or(is_intact) { base } else { Base::Unknown }
+}
+
+/// A member's report. It has the member's name, because it may outlast the membership.
 ///
 /// Its format is frozen.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct StoredReport {
-    pub key: Key,
-    pub at: Timestamp,
-    pub causal: Causal,
-    pub in_txn: bool,
-    pub lost: Header,
-    pub winner: Option<Header>,
-    /// False if the lost value was empty or damaged, or has been dropped.
-    pub has_value: bool,
+pub(crate) struct MemberReport {
+    pub node: NodeId,
+    pub name: String,
+    pub report: LostWrite,
+    pub base: Base,
 }
 
-impl StoredReport {
-    pub(crate) fn decode(raw: &[u8]) -> Result<Self, StorageError> {
-        codec::decode::<_, DECODE_BYTES_MAX>("a report", raw)
+impl MemberReport {
+    pub(crate) fn decode(value: &[u8]) -> Option<Report> {
+        let Self { node, name, report, base } = wire::decode(value).ok()?;
+        Some(report.into_report(base, Reporter::Member(node, name)))
     }
 
-    /// Decodes an entry of the log, which is empty if its report was dismissed.
-    pub(crate) fn of_entry(raw: &[u8]) -> Result<Option<Self>, StorageError> {
-        if raw.is_empty() { Ok(None) } else { Self::decode(raw).map(Some) }
-    }
-
-    pub(crate) fn value_size(&self) -> Option<u64> {
-        self.has_value.then(|| self.lost.content.size())
-    }
-
-    /// An upper bound on the value bytes that this report adds to a page.
-    pub(crate) fn page_bytes(&self) -> u64 {
-        let winner = self.winner.as_ref().map(|winner| winner.content.size());
-        let winner = winner.filter(|size| *size <= CURRENT_BYTES_MAX);
-        winner.unwrap_or(0) + self.value_size().unwrap_or(0)
+    /// Returns the report in `value` without its lost value and its base.
+    pub(crate) fn trim(value: &[u8]) -> Option<Bytes> {
+        let mut whole: Self = wire::decode(value).ok()?;
+        (whole.report.lost.body, whole.base) = (Bytes::new(), Base::Unknown);
+        Some(wire::encode(&whole).into())
     }
 }
 
-/// The room that a report's attachments take.
-pub(crate) fn attached_bytes(value_size: Option<u64>, base: Option<&[u8]>) -> u64 {
-    value_size.map_or(0, |size| KEY_BYTES + size)
-        + base.map_or(0, |raw| KEY_BYTES + 1 + raw.len() as u64)
+/// Decodes the record at `place`, if it is a valid report. The winner comes without its value.
+pub fn decode_report(place: &Key, value: &[u8]) -> Option<Report> {
+    let Some(site) = SiteNumber::of_report(place) else { return MemberReport::decode(value) };
+    LostWrite::decode(value).map(|(lost, base)| lost.into_report(base, Reporter::Site(site)))
 }
 
-/// Copies the reports to another database, where a damaged one counts as dropped. Returns the new
-/// log, and whether it has them all.
-pub(crate) fn copy(from: &dyn Engine, to: &mut Overlay<'_>) -> Result<(Log, bool), StorageError> {
-    let Ok(old) = or_damage(meta::get::<Log>(from, meta::REPORTS))? else {
-        return Ok((Log::default(), false));
+/// What the places of the members' reports of one lost write begin with.
+pub(crate) fn member_stem(key: &Key, uuid: Uuid) -> String {
+    // The writes of a transaction share their uuid.
+    let hash = blake3::hash(key.as_bytes()).as_bytes().first_chunk().copied().unwrap_or_default();
+    format!("{MEMBER_REPORTS}/{:016x}.{uuid}.", u64::from_le_bytes(hash))
+}
+
+/// Returns the place of the report `number` of a member, or else of the `site`.
+pub(crate) fn place_of(site: Option<NodeId>, number: u64, key: &Key, uuid: Uuid) -> Key {
+    // The numbers begin again after a reinstall, so the uuid is needed too.
+    let place = match site {
+        Some(site) => format!("{}/{number:012}.{uuid}", SiteNumber::within(site).lost_prefix()),
+        None => format!("{}{number:012}", member_stem(key, uuid)),
     };
-    let read = |number| {
-        let missing = || StorageError::damaged("a report", "it is missing");
-        let Some(raw) = from.get(FAMILY, &log::entry_key(number))? else { return Ok(None) };
-        let report = StoredReport::of_entry(&raw)?;
-        let Some(report) = report.filter(|report| report.has_value) else {
-            return Ok(Some((raw, None)));
-        };
-        let value = from.get(FAMILY, &value_key(number))?;
-        let value = value.filter(|value| matches_content(&report.lost.content, value));
-        Ok(Some((raw, Some(value.ok_or_else(missing)?))))
+    Key::parse(&place).unwrap_or_else(|_| unreachable!("it is valid"))
+}
+
+/// Whether `key` is the place of a member's report.
+pub fn is_member_report(key: &Key) -> bool {
+    key.as_str().strip_prefix(MEMBER_REPORTS).is_some_and(|rest| rest.starts_with('/'))
+}
+
+/// Returns the number of the report at `place`, and the uuid of the lost write.
+pub fn parse_place(place: &Key) -> Option<(u64, Uuid)> {
+    let name = place.as_str().rsplit_once('/')?.1;
+    let (number, uuid) = if is_member_report(place) {
+        let (rest, number) = name.rsplit_once('.')?;
+        (number, rest.split_once('.')?.1)
+    } else {
+        SiteNumber::of_report(place)?;
+        name.split_once('.')?
     };
-    let old = old.unwrap_or_default();
-    let mut new = Log { first: old.next, next: old.next, bytes: 0 };
-    for number in old.first..old.next {
-        let Ok(Some((raw, value))) = or_damage(read(number))? else { continue };
-        new.first = new.first.min(number);
-        new.attach(to, FAMILY, &log::entry_key(number), &raw);
-        if let Some(value) = value {
-            new.attach(to, FAMILY, &value_key(number), &value);
-        }
-        if let Ok(Some(base)) = or_damage(from.get(FAMILY, &base_key(number)))? {
-            new.attach(to, FAMILY, &base_key(number), &base);
-        }
-    }
-    Ok((new, new.bytes == old.bytes))
-}
-
-/// Checks that reports and their values match one to one.
-pub(crate) fn verify(check: &mut Verifier<'_>) -> Result<(), StorageError> {
-    const ADVICE: &str = "records are not affected, but `kvs superseded` may be incomplete";
-    let name = |number: u64| format!("report {number}").into_bytes();
-    let log = check.meta(meta::REPORTS).unwrap_or_default();
-    // Gaps are allowed, so a missing report only shows in the size.
-    log::verify(check, FAMILY, Some(log), ADVICE, |check, number, raw| {
-        if raw.is_empty() {
-            return Ok(None);
-        }
-        check.done.reports += 1;
-        let report = check.decoded(FAMILY, &name(number), StoredReport::decode(raw), ADVICE);
-        if let Some(report) = report.filter(|report| report.has_value) {
-            let value = check.engine.get(FAMILY, &value_key(number))?;
-            if !value.is_some_and(|value| matches_content(&report.lost.content, &value)) {
-                check.found(FAMILY, &name(number), "the lost value is missing or corrupt", ADVICE);
-            }
-        }
-        Ok(None)
-    })?;
-    scan_while(check.engine, FAMILY, &[log::ATTACHMENT], None, |at, _| {
-        let number = at.last_chunk().map_or(0, |number| u64::from_be_bytes(*number));
-        let raw = check.engine.get(FAMILY, &log::entry_key(number))?.unwrap_or_default();
-        let is_base = at == base_key(number);
-        if !StoredReport::decode(&raw).is_ok_and(|report| report.has_value || is_base) {
-            check.found(FAMILY, &name(number), "no report refers to this value", HARMLESS);
-        }
-        Ok(true)
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::verify::tests::{filled, plant};
-
-    #[tokio::test]
-    async fn verify_finds_missing_and_damaged_reports() {
-        let (engine, _) = filled().await;
-        let both = [("superseded", ""), ("superseded", "report 1")];
-        plant(&engine, FAMILY, &log::entry_key(1), None, &both);
-        plant(&engine, FAMILY, &log::entry_key(1), Some(b"?"), &both);
-        plant(&engine, FAMILY, &value_key(1), None, &both);
-        plant(&engine, FAMILY, &value_key(1), Some(&[8; 900]), &both[1..]);
-        plant(&engine, FAMILY, &value_key(2), Some(b"x"), &[both[0], ("superseded", "report 2")]);
-    }
+    Some((number.parse().ok()?, uuid.parse().ok()?))
 }

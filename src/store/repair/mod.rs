@@ -29,7 +29,7 @@ use crate::format::commits::commit_meta;
 use crate::format::values::{blob_key, owner_of};
 use crate::format::{
     Body, CommitMarker, Overlay, Revisions, Stored, Totals, Verifier, context, expiry, history,
-    meta, records, reports, requests, scan_while, votes,
+    let_go, meta, records, requests, scan_while, votes,
 };
 use crate::state::identity::DUPLICATE;
 use crate::state::{CausalState, Identity, Usage};
@@ -86,7 +86,7 @@ impl Repaired {
         let dropped = self.dropped.iter().map(|family| {
             let what = match family {
                 Family::History => "the history of some keys",
-                Family::Superseded => "some reports of superseded writes",
+                Family::Reports => "some reports of superseded writes",
                 Family::Requests => "the remembered requests",
                 _ => "some of the node's metadata",
             };
@@ -417,10 +417,8 @@ impl<'a> NewDatabase<'a> {
         source: &dyn Engine,
         last: &mut Overlay<'_>,
     ) -> Result<(), StorageError> {
-        let (log, is_complete) = reports::copy(source, &mut self.overlay)?;
-        last.put_meta(meta::REPORTS, &log);
-        if !is_complete {
-            self.done.dropped.insert(Family::Superseded);
+        if !let_go::copy(source, &mut self.overlay, last)? {
+            self.done.dropped.insert(Family::Reports);
         }
         let mut is_sound = true;
         let read = requests::verify(&mut Verifier::new(source, &|_| {}, &mut |_| is_sound = false));

@@ -7,7 +7,7 @@ use crate::engine::{Engine, Family, OpenError, StorageError};
 pub use crate::format::check::REPAIR;
 pub use crate::format::{Inconsistency, Verified};
 use crate::format::{
-    Verifier, context, expiry, feed, merkle, meta, records, reports, requests, votes,
+    Verifier, context, expiry, feed, let_go, merkle, meta, records, requests, votes,
 };
 use crate::state::Identity;
 use kvs_core::proto::merkle::ElementKey;
@@ -26,7 +26,7 @@ const PASSES: [(Family, Pass); 11] = [
     (Family::Requests, requests::verify),
     (Family::Feed, feed::verify),
     (Family::Merkle, merkle::verify),
-    (Family::Superseded, reports::verify),
+    (Family::Reports, let_go::verify),
 ];
 
 /// Values derived from a cluster's secret.
@@ -122,6 +122,12 @@ pub(crate) mod tests {
         store.write(put("lost", &[9; 900])).await.unwrap();
         let winner = foreign(START + 50 * SECOND, 9, Some(b"won"));
         store.sessions().apply(vec![(key("lost"), winner)]).await.unwrap();
+        let copy = store.run(None, |batch| {
+            let stored = batch.current(&key("lost"))?.unwrap();
+            batch.report_lost(&key("lost"), &stored, None, crate::Causal::LetGo);
+            Ok(())
+        });
+        copy.await.unwrap();
         clock.pass(std::time::Duration::from_secs(2));
         assert_eq!(store.maintenance().sweep().await.unwrap().expired, 1);
         let print = store.fingerprint();
@@ -138,6 +144,16 @@ pub(crate) mod tests {
         }
         engine.commit(&changes).unwrap();
         before
+    }
+
+    /// The key of the record of the report that [`filled`] has made.
+    pub(crate) fn report_place(engine: &Memory) -> kvs_core::model::Key {
+        let mut first = Vec::new();
+        let scan = crate::format::scan_while(engine, Family::Records, &[], None, |key, _| {
+            first = key.to_vec();
+            Ok(false)
+        });
+        scan.and_then(|()| crate::format::checked_key(&first)).unwrap()
     }
 
     pub(crate) fn stored(engine: &Memory, key: &str) -> Stored {
@@ -169,9 +185,9 @@ pub(crate) mod tests {
         assert_eq!(found, []);
         assert_eq!(done.fingerprint, Some(print));
         assert_eq!((done.counts.keys, done.counts.tombstones), (6, 2));
-        assert_eq!((done.revisions, done.values, done.expiring), (3 + 3 + 1 + 1, 4, 1));
-        assert_eq!((done.requests, done.reports), (1, 1));
-        assert_eq!(done.changes, 8 + 3 + 1 + 2 + 1 + 1 + 2 + 1);
+        assert_eq!((done.revisions, done.values, done.expiring), (3 + 3 + 1 + 1, 5, 1));
+        assert_eq!((done.requests, done.reports), (1, 2));
+        assert_eq!(done.changes, 8 + 3 + 1 + 2 + 1 + 1 + 4 + 1);
         let (empty, found) = verified(&Memory::default());
         assert_eq!((empty.counts.keys, found.len()), (0, 1), "the identity is missing");
     }

@@ -1,12 +1,11 @@
-//! Blocking reads of earlier revisions and of lost-write reports.
+//! Blocking reads of earlier revisions.
 
 use bytes::Bytes;
 
 use super::Shared;
 use crate::engine::StorageError;
-use crate::format::reports::{FAMILY, value_key};
-use crate::format::{Stored, StoredReport, history};
-use crate::types::{Base, CURRENT_BYTES_MAX, Entry, Outcome, Revision, Superseded};
+use crate::format::{Stored, history};
+use crate::types::{CURRENT_BYTES_MAX, Outcome, Revision};
 use kvs_core::model::{Content, Header, Key};
 
 /// How many times to read a history that keeps changing during the read.
@@ -63,31 +62,6 @@ impl Shared {
             },
             by: successor.map(|next| next.header.version.uuid),
         })
-    }
-
-    /// Loads a report's values. Returns `None` if the report was dropped in the meantime.
-    pub(crate) fn load_report(
-        &self,
-        number: u64,
-        (report, base): (StoredReport, Base),
-    ) -> Result<Option<Superseded>, StorageError> {
-        let StoredReport { key, at, causal, in_txn, lost, winner, has_value } = report;
-        let mut body = (lost.content.size() == 0).then(Bytes::new);
-        if has_value {
-            body = self
-                .large_reads
-                .run(lost.content.size(), || self.engine.get(FAMILY, &value_key(number)))?;
-            if body.is_none() {
-                return Ok(None);
-            }
-        }
-        let txn = in_txn.then_some(lost.version.uuid);
-        let winner = match winner {
-            Some(header) => Some(Entry { body: self.winning_value(&key, &header)?, header }),
-            None => None,
-        };
-        let lost = Entry { header: lost, body };
-        Ok(Some(Superseded { key, at, causal, txn, lost, winner, base }))
     }
 
     /// Returns the winner's value if it is small and still in the history.

@@ -14,10 +14,11 @@ use crate::clocks::ClockState;
 use crate::engine::{Engine, Family, OpenError, StorageError};
 use crate::format::expiry::read_index;
 use crate::format::meta;
+use crate::state::reports::ReportIndex;
 use crate::state::{
     AdmissionState, AuditLog, BackupWorker, CachedMeta, CausalState, DiskState, FeedState,
-    FeedWindow, Holds, Identity, LargeReads, OwnReports, PatchTurns, RecordCache, Root, RunEnds,
-    RunningScans, SavedTree, SitesState, SyncState, SystemState, Tree, VoteState, identity,
+    FeedWindow, Holds, Identity, LargeReads, PatchTurns, RecordCache, Root, RunEnds, RunningScans,
+    SavedTree, SitesState, SyncState, SystemState, Tree, VoteState, identity,
 };
 use crate::types::{Change, Settings, WriteError};
 use kvs_core::model::status::NodeMode;
@@ -53,7 +54,6 @@ pub(crate) struct Shared {
     pub saved_tree: Mutex<SavedTree>,
     pub causal_state: Mutex<CausalState>,
     pub cached_meta: Mutex<CachedMeta>,
-    pub own_reports: Mutex<OwnReports>,
     pub recent: RecordCache,
     pub scans: Mutex<RunningScans>,
     /// The number of reopenings. Each one ends all sessions.
@@ -66,6 +66,7 @@ pub(crate) struct Shared {
     pub disk: Mutex<DiskState>,
     pub feed: FeedState,
     pub holds: Mutex<Arc<Holds>>,
+    pub report_index: Arc<tokio::sync::Mutex<ReportIndex>>,
     pub run_ends: Mutex<RunEnds>,
     pub sites: SitesState,
     pub sync: SyncState,
@@ -78,6 +79,8 @@ pub(crate) struct Shared {
     pub is_closed: AtomicBool,
     /// Wakes the sweep when a new value expires sooner than any it knew about.
     pub due_earlier: Notify,
+    /// See [`Reports::added`](crate::Reports::added).
+    pub reported: Notify,
 
     // These limit how many operations of each kind run at once.
     pub backups: BackupWorker,
@@ -117,7 +120,6 @@ impl Shared {
             saved_tree: saved_tree.into(),
             causal_state: causal_state.into(),
             cached_meta: Mutex::default(),
-            own_reports: OwnReports::load(engine.as_ref(), cached_meta.reports.first)?.into(),
             recent: RecordCache::new(settings.recent_bytes_max, &clock),
             scans: Mutex::default(),
             reopenings: 0.into(),
@@ -127,6 +129,7 @@ impl Shared {
             clocks,
             feed: FeedState::new(window, settings.feed_entries_max),
             holds: Arc::new(Holds::none()).into(),
+            report_index: Arc::default(),
             run_ends: Mutex::default(),
             sites: SitesState::load(engine.as_ref(), settings)?,
             sync: SyncState::load(engine.as_ref())?,
@@ -135,6 +138,7 @@ impl Shared {
             repaired: CancellationToken::new(),
             is_closed: false.into(),
             due_earlier: Notify::new(),
+            reported: Notify::new(),
             backups: BackupWorker::default(),
             backup_lists: BackupWorker::default(),
             comparisons: Semaphore::new(COMPARISONS_MAX),
@@ -157,6 +161,11 @@ impl Shared {
 
     pub(crate) fn is_member(&self) -> bool {
         self.settings.cluster.is_some() && !self.is_site()
+    }
+
+    /// Whether this is the node's current id, or an earlier one.
+    pub(crate) fn has_had_id(&self, id: NodeId) -> bool {
+        id == self.identity.node || self.former_ids.contains(&id)
     }
 
     /// The Merkle tree stays locked while its leaves are read, so this can wait for the disk.

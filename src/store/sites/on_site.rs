@@ -149,10 +149,8 @@ pub(crate) fn merge_from_hub(
         result.deferred.push(Difference { key, goes, held: None });
         return Ok(());
     } else if let Some(current) = &current {
+        batch.adopt_report(&key, current, removal == Some(Removal::Seen));
         drop_record(batch, &key, current, causal);
-    }
-    if !has_value && share.holds(&key) {
-        batch.dismiss_shared(&key)?;
     }
     Ok(())
 }

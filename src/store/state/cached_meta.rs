@@ -2,7 +2,7 @@
 
 use super::restored;
 use crate::engine::{Engine, Family, StorageError};
-use crate::format::{CommitMarker, Log, meta};
+use crate::format::{CommitMarker, Log, ReportCounts, meta};
 use kvs_core::model::Timestamp;
 use kvs_core::model::status::NodeMode;
 
@@ -11,9 +11,7 @@ use kvs_core::model::status::NodeMode;
 pub(crate) struct CachedMeta {
     pub marker: CommitMarker,
     pub requests: Log,
-    pub reports: Log,
-    /// No earlier report is of the kind `let_go`. Not stored.
-    pub discarded_from: u64,
+    pub reports: ReportCounts,
     pub mode: NodeMode,
     pub restored_at: Option<Timestamp>,
     /// See [`meta::FORGOTTEN_UNTIL`]. The next commit sets it if it is missing.
@@ -27,8 +25,7 @@ impl CachedMeta {
         Ok(Self {
             marker: CommitMarker::load(engine)?,
             requests: meta::get(engine, meta::REQUESTS)?.unwrap_or_default(),
-            reports: meta::get(engine, meta::REPORTS)?.unwrap_or_default(),
-            discarded_from: 0,
+            reports: ReportCounts::load(engine)?,
             mode: meta::get(engine, meta::MODE)?.unwrap_or_default(),
             restored_at: restored::load(engine)?,
             forgotten_until: meta::get(engine, meta::FORGOTTEN_UNTIL)?,

@@ -74,7 +74,7 @@ impl Rig {
     }
 
     fn reported(&self) -> Vec<Key> {
-        let page = self.store().reports().page_now(&Prefix::all(), None, 99, 1 << 20).unwrap();
+        let page = self.store().reports().own_now();
         page.items.into_iter().map(|report| report.key).collect()
     }
 }

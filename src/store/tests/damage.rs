@@ -1,6 +1,7 @@
 //! Tests the chain of commits, surveys and repairs on stores without a node around them.
 
 use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::AtomicBool;
 use std::thread::{self, ThreadId};
 
 use super::*;
@@ -15,8 +16,10 @@ use kvs_core::proto::site::Terms;
 #[derive(Default)]
 pub(super) struct Recording {
     memory: Memory,
-    commits: Mutex<Vec<Changes>>,
+    pub(super) commits: Mutex<Vec<Changes>>,
     pub(super) visited: AtomicU64,
+    /// Whether commits fail.
+    pub(super) is_full: AtomicBool,
     /// The entries that have been read from the "disk", and the threads that have read them.
     pub(super) reads: Mutex<Vec<(Family, Vec<u8>, ThreadId)>>,
 }
@@ -54,12 +57,14 @@ impl Engine for Recording {
     }
 
     fn commit(&self, changes: &Changes) -> Result<(), StorageError> {
+        self.reopen()?;
         self.commits.lock().push(changes.clone());
         self.memory.commit(changes)
     }
 
     fn reopen(&self) -> Result<(), StorageError> {
-        Ok(())
+        let is_full = self.is_full.load(Ordering::SeqCst);
+        if is_full { Err(StorageError::Full("no space".into())) } else { Ok(()) }
     }
 }
 

@@ -539,6 +539,8 @@ async fn a_clock_that_is_ahead_hides_a_value_and_loses_none() {
             if !has_peer {
                 // A lone node cannot tell whether its clock was behind before, or is ahead now.
                 expected.insert(1, Cause::Superseded { report: 1 });
+                // The report is a record too.
+                expected.insert(3, Cause::Client);
             }
             assert_eq!(causes, expected);
             opened.close();

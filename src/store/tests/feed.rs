@@ -4,7 +4,6 @@ use super::*;
 use crate::engine::Engine;
 use crate::feed::{Cause, FeedEntry, FeedPosition, Missed};
 use crate::memory::Memory;
-use kvs_core::model::Prefix;
 use kvs_runtime::clock::Fixed;
 
 /// Opens a store with the given feed size and boot id.
@@ -167,10 +166,6 @@ async fn readers_keep_their_place_while_a_commit_is_being_published() {
     ahead.store.sessions().apply(vec![(key("lost"), winner)]).await.unwrap();
 
     assert_eq!(keys(&node.store.feed().read(begin, 9).unwrap().unwrap()), ["published"]);
-    let reports = |since| node.store.reports().page_now(&Prefix::all(), since, 9, 99).unwrap();
-    let first = reports(None);
-    let second = reports(Some(first.next));
-    assert_eq!((first.items.len(), second.items.len(), second.truncated), (1, 0, false));
     // These push the published change off the disk.
     for n in 0..200 {
         ahead.store.write(put(&format!("key/{n}"), b"4")).await.unwrap();

@@ -169,8 +169,8 @@ impl World {
 
     /// A base is an ancestor of the lost write, and no later one is an ancestor of the winner.
     fn check_bases(&self, node: usize, tally: &mut Tally) {
-        let page = self.nodes[node].0.reports().page_now(&Prefix::all(), None, 999, usize::MAX);
-        for report in page.unwrap().items {
+        let page = self.nodes[node].0.reports().own_now();
+        for report in page.items {
             let Some(winner) = &report.winner else { continue };
             let is_common =
                 |it: &Record| self.line(Some(winner.header.dot)).any(|other| other == it);

@@ -15,8 +15,8 @@ use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::format::CommitMarker;
+use kvs_core::model::Dot;
 use kvs_core::model::member::StoreSummary;
-use kvs_core::model::{Dot, Prefix};
 use kvs_core::proto::reconcile::{Initiator, Replica, Responder, SessionLimits, Step};
 use kvs_core::proto::wire::{HeaderOnly, Request, Response};
 
@@ -54,12 +54,8 @@ impl Node {
         self.skew.unsigned_abs() > DRIFT / 2
     }
 
-    fn reports(&self) -> Vec<Superseded> {
-        self.store
-            .reports()
-            .page_now(&Prefix::parse("").unwrap(), None, usize::MAX, usize::MAX)
-            .unwrap()
-            .items
+    fn reports(&self) -> Vec<Report> {
+        self.store.reports().own_now().items
     }
 }
 
@@ -426,11 +422,9 @@ impl World {
     async fn sync(&mut self, a: usize, b: usize) -> Fallible<()> {
         let mut session = self.open(a, b).await?;
         while !self.step(&mut session).await? {}
-        assert_eq!(
-            self.nodes[a].store.sessions().root(),
-            self.nodes[b].store.sessions().root(),
-            "after a complete session"
-        );
+        // The reports that the session has caused, under `.kvs/`, travel in the next one.
+        let [a, b] = [a, b].map(|n| self.nodes[n].store.sums(b"/", None).unwrap().all);
+        assert_eq!(a, b, "after a complete session");
         Ok(())
     }
 
@@ -703,7 +697,7 @@ async fn values_that_give_way_to_older_writes_are_reported_in_small_batches() {
     let mut reports = node.reports();
     reports.sort_by_key(|it| it.key.clone());
     assert!(reports.iter().all(|it| it.causal == Causal::LetGo));
-    let sides = |it: Superseded| (Some(it.lost.header), it.winner.map(|winner| winner.header));
+    let sides = |it: Report| (Some(it.lost.header), it.winner.map(|winner| winner.header));
     assert_eq!(reports.into_iter().map(sides).unzip(), (newer, older));
     assert!(commits(node) - before >= 6, "two copies fill a batch");
 }

@@ -14,8 +14,8 @@ use crate::format::RecordSum;
 use crate::format::Remembered;
 use crate::format::StoredEpoch;
 use crate::format::StoredLeaf;
-use crate::format::StoredReport;
 use crate::format::Totals;
+use crate::format::db8::StoredReport;
 use crate::format::{Body, Charge, LocalFlags, Stored};
 use crate::identity::Identity;
 use crate::types::RequestId;
@@ -38,6 +38,7 @@ fn the_schema_of_rows_is_pinned() {
         .bincode::<NodeMode>()
         .bincode::<RecordSum>()
         .bincode::<Remembered>()
+        .bincode::<crate::format::ReportCounts>()
         .bincode::<StoredReport>()
         .bincode::<Totals>()
         .bincode::<Usage>()

@@ -1,5 +1,7 @@
 //! Tests which superseded writes are reported, and how long reports are kept.
 
+use std::assert_matches;
+
 use super::*;
 use crate::engine::Engine;
 use crate::feed::{Cause, FeedPosition};
@@ -9,7 +11,7 @@ use kvs_runtime::clock::Fixed;
 
 const SECOND: u64 = 1_000_000;
 
-async fn reports(store: &Store) -> SupersededPage {
+async fn reports(store: &Store) -> ReportPage {
     store.reports().page(&Prefix::all(), None, 1000, 1 << 30).await.unwrap()
 }
 
@@ -48,6 +50,8 @@ async fn a_write_that_loses_a_merge_is_reported_whole_and_once() {
             assert_eq!(shown.body.as_deref(), Some(&b"won"[..]));
             let number = page.items.len() as u64;
             assert_eq!((page.next.position, page.truncated), (number, false));
+            let loaded = store.reports().get(number, &key(at), lost.version.uuid).await;
+            assert_eq!(loaded.unwrap().as_ref(), Some(found));
             // The feed announces the lost write before the winner.
             let told = feed.next().await.unwrap();
             let cause = Cause::Superseded { report: number };
@@ -157,7 +161,7 @@ async fn a_superseded_write_identifies_its_transaction() {
 }
 
 #[tokio::test]
-async fn reports_survive_a_restart_and_reading_resumes() {
+async fn reports_survive_a_restart_and_are_then_listed_again() {
     let (dir, clock) = (tempfile::tempdir().unwrap(), Fixed::new(START, 1));
     let mut since = None;
     for round in 0..3 {
@@ -165,8 +169,8 @@ async fn reports_survive_a_restart_and_reading_resumes() {
         let lost = write_header(&node.store, put("app/a", &[round; 9000])).await;
         merge(&node.store, "app/a", winner(&lost, Some(b"won"))).await;
         let page = node.store.reports().page(&Prefix::all(), since, 9, 1 << 20).await.unwrap();
-        assert_eq!(page.items.len(), 1, "round {round}");
-        assert_eq!(page.items[0].lost.body.as_deref(), Some(&[round; 9000][..]));
+        assert_eq!(page.items.len(), usize::from(round) + 1);
+        assert_eq!(page.items.last().unwrap().lost.body.as_deref(), Some(&[round; 9000][..]));
         assert!(!page.truncated);
         let other = Prefix::parse("app/a/b").unwrap();
         let rest = node.store.reports().page(&other, None, 9, 1 << 20).await.unwrap();
@@ -190,6 +194,7 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
             let lost = write_header(&node.store, put(&at, &[round; 100])).await;
             merge(&node.store, &at, winner(&lost, Some(b"won"))).await;
         }
+        node.store.reports().evict(|_| false).await.unwrap();
         let page = reports(&node.store).await;
         assert!(page.truncated && (5..30).contains(&page.items.len()), "{}", page.items.len());
         assert_eq!(page.items.last().unwrap().key, key("key/29"));
@@ -201,17 +206,21 @@ async fn a_full_list_evicts_the_oldest_reports_and_is_marked_truncated() {
         // This value alone exceeds the size limit.
         let lost = write_header(&node.store, put("large", &[7; 10_000])).await;
         merge(&node.store, "large", winner(&lost, Some(b"won"))).await;
+        node.store.reports().evict(|_| false).await.unwrap();
         let page = reports(&node.store).await;
         let [.., earlier, newest] = &page.items[..] else { panic!("{page:?}") };
         assert_eq!((earlier.key.as_str(), newest.key.as_str()), ("key/29", "large"));
         assert!(earlier.lost.body.is_some() && newest.lost.body.is_none());
         node.store.check_invariants(true);
         node.close();
+        let node = Opened::with(engine, &clock, &settings);
+        assert!(reports(&node.store).await.truncated, "even after a restart");
+        node.close();
     }
 }
 
 #[tokio::test]
-async fn copies_of_deleted_values_make_room_before_the_report_of_a_lost_write() {
+async fn copies_of_deleted_values_have_a_room_of_their_own() {
     let settings = Settings { superseded_bytes_max: 8000, ..settings() };
     let clock = Fixed::new(START, 1);
     let node = Opened::with(Arc::new(Memory::default()), &clock, &settings);
@@ -235,8 +244,15 @@ async fn copies_of_deleted_values_make_room_before_the_report_of_a_lost_write() 
     store.check_invariants(true);
     let page = reports(store).await;
     let keys: Vec<_> = page.items.iter().map(|item| item.key.as_str()).collect();
-    assert!(matches!(keys[..], ["lost/1", "deleted", .., "lost/2"]), "{keys:?}");
-    assert_eq!((page.truncated, page.next.position), (true, 2002));
+    assert_matches!(keys[..], ["lost/1", "lost/2", "deleted", ..]);
+    assert!(page.truncated && store.shared.cached_meta().reports.let_go_bytes <= 8000);
+    let later = store.reports().page(&Prefix::all(), Some(page.next), 9, 99).await.unwrap();
+    assert!(later.items.is_empty() && !later.truncated);
+
+    let copies = own("deleted", page.items[2].lost.header.version.uuid);
+    assert_eq!(store.reports().dismiss(copies).await.unwrap(), keys.len() as u64 - 2);
+    assert_eq!(store.reports().count_local().await.unwrap(), 0);
+    store.check_invariants(true);
 }
 
 #[tokio::test]
@@ -257,13 +273,11 @@ async fn a_dismissed_report_leaves_no_gap_and_frees_its_space() {
     let page = reports(store).await;
     let listed: Vec<_> = page.items.iter().map(|item| item.lost.header.version.uuid).collect();
     assert_eq!((listed, page.truncated), (vec![first, other, last], false));
-    assert_eq!(store.reports().page(&Prefix::all(), None, 1, 0).await.unwrap().next.position, 1);
     assert_eq!(store.reports().dismiss(own("a", first)).await.unwrap(), 1);
-    assert_eq!(store.reports().count(), 2);
-    // These evict the empty entries.
-    for at in ["d", "e", "f"] {
-        lose(at).await;
-        store.check_invariants(true);
-    }
+    lose("d").await;
+    store.reports().evict(|_| false).await.unwrap();
+    let page = reports(store).await;
+    assert_eq!((page.items.len(), page.truncated), (3, false));
+    store.check_invariants(true);
     node.close();
 }

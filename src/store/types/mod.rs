@@ -18,6 +18,7 @@ use kvs_core::model::record::RecordHash;
 use kvs_core::model::{
     Condition, Content, ContentType, Header, Key, Prefix, Receipt, Record, TextPrefix, Timestamp,
 };
+use kvs_core::model::{NodeId, SiteNumber};
 use kvs_core::proto::wire::HeaderOnly;
 pub(crate) use replay::{RequestId, RetryCheck};
 pub use settings::{AuditSettings, Settings};
@@ -310,7 +311,7 @@ pub enum OperationResult {
     Got(Option<Box<Entry>>),
     /// The patched value. A retry may omit the bytes, as for [`Self::Got`].
     Patched(Box<Entry>),
-    /// The new entry. This is never stored or sent, since 0.5.0 could not read it.
+    /// The new entry.
     Appended(Key, Box<Receipt>),
 }
 
@@ -384,9 +385,29 @@ pub enum Outcome {
     Expired,
 }
 
-/// A report that a local write lost a merge to a concurrent write.
+/// The node that has made a report.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Superseded {
+pub enum Reporter {
+    /// This node, under its current id or an earlier one.
+    Own,
+    /// Another member, with its name.
+    Member(NodeId, String),
+    /// A site, which may have made it up.
+    Site(SiteNumber),
+}
+
+impl Reporter {
+    /// Its number, if it is another node that is a site.
+    pub fn site(&self) -> Option<SiteNumber> {
+        if let Self::Site(site) = self { Some(*site) } else { None }
+    }
+}
+
+/// A report that a write lost a merge to a concurrent write.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// Who has made it.
+    pub by: Reporter,
     /// The key that was written.
     pub key: Key,
     /// The local time of the merge.
@@ -433,7 +454,7 @@ impl Base {
     }
 }
 
-impl Superseded {
+impl Report {
     /// The number of value bytes it contains.
     pub fn content_bytes(&self) -> usize {
         let winner = self.winner.as_ref().map_or(0, Entry::content_bytes);
@@ -467,11 +488,11 @@ impl Causal {
     }
 }
 
-/// A page of superseded writes.
+/// A page of reports.
 #[derive(Clone, Debug)]
-pub struct SupersededPage {
+pub struct ReportPage {
     /// The reports, oldest first.
-    pub items: Vec<Superseded>,
+    pub items: Vec<Report>,
     /// The position to continue from. It is set even on the last page.
     pub next: FeedPosition,
     /// Whether some reports may have been dropped to stay within the size limit.

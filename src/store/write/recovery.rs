@@ -20,7 +20,7 @@ use crate::engine::{Family, StorageError};
 use crate::format::meta;
 use crate::repair::{Kept, auto_repair};
 use crate::state::disk::CHECK_EVERY;
-use crate::state::{CachedMeta, CausalState, FeedWindow, Identity, OwnReports, SavedTree, Tree};
+use crate::state::{CachedMeta, CausalState, FeedWindow, Identity, SavedTree, Tree};
 use crate::types::WriteError;
 
 /// The most recovered changes to broadcast. Readers fetch any others from disk.
@@ -184,7 +184,6 @@ impl Writer {
         let sum = tree.merkle.root().all;
         cached_meta.marker = cached_meta.marker.verify_sum(shared.settings.merkle_key, sum)?;
         shared.publish_cached_meta(&cached_meta);
-        *shared.own_reports.lock() = OwnReports::load(engine, cached_meta.reports.first)?;
         shared.votes.reload(engine)?;
         let causal_state = CausalState::load(engine)?;
         let published = std::mem::replace(&mut *shared.feed.window(), window).latest();

@@ -7,10 +7,12 @@ use uuid::Uuid;
 use super::decide::{Evaluation, InspectionLimit};
 use super::{client, retries};
 use crate::batch::WriteBatch;
-use crate::engine::StorageError;
-use crate::format::lost::{decode_record, member_stem, parse_key};
+use crate::engine::{StorageError, or_damage};
 use crate::format::records::visit_headers;
-use crate::types::{Change, Lifetime, RequestId, RetryCheck, Write, WriteError};
+use crate::format::reports::{decode_report, member_stem};
+use crate::format::{MemberReport, let_go};
+use crate::state::reports::Source;
+use crate::types::{Change, Lifetime, Report, RequestId, RetryCheck, Write, WriteError};
 use kvs_core::model::{Dot, Key};
 
 /// Names the reports of one lost write.
@@ -40,77 +42,93 @@ pub enum Resolution {
     WinnerMissing,
 }
 
-/// The reports that still exist: those in this node's log, and the records of the others.
+/// A report that still exists.
 struct Found {
-    numbers: Vec<u64>,
-    places: Vec<Key>,
+    source: Source,
+    stored_bytes: usize,
+    /// `None` if it is damaged, which must not keep it from being dismissed.
+    report: Option<Report>,
 }
 
-fn find(batch: &mut WriteBatch<'_>, reports: &Dismissal) -> Result<Found, StorageError> {
-    let Dismissal { key, uuid, includes_own, places } = reports;
-    let (mut numbers, mut candidates) = (Vec::new(), places.clone());
-    if *includes_own {
-        numbers = batch.own_reports_of(key, *uuid)?;
-        let stem = member_stem(key, *uuid);
+/// `own` are the reports of this node that have no place under the members' folder.
+fn find(
+    batch: &mut WriteBatch<'_>,
+    reports: &Dismissal,
+    own: &[Source],
+) -> Result<Vec<Found>, StorageError> {
+    let mut sources: Vec<_> = reports.places.iter().cloned().map(Source::Record).collect();
+    if reports.includes_own {
+        sources.extend_from_slice(own);
+        let stem = member_stem(&reports.key, reports.uuid);
         let end = [stem.as_bytes(), &[u8::MAX]].concat();
         visit_headers(&*batch.shared.engine, stem.as_bytes(), Some(&end), |place, _| {
-            candidates.extend(Key::from_bytes(place));
+            sources.extend(Key::from_bytes(place).map(Source::Record));
             ControlFlow::Continue(())
         })?;
-        // The record of an own report goes with it, and must not be counted twice.
-        candidates.retain(|place| {
-            places.contains(place) || parse_key(place).is_none_or(|it| !numbers.contains(&it.0))
-        });
     }
-    let mut places = Vec::new();
-    for place in candidates {
-        // Dismissing an own report deletes its record only at the end of the batch.
-        let is_going = batch.pending.shared_reports.contains(&(place.clone(), None));
-        if batch.live(&place)?.is_some() && !is_going {
-            places.push(place);
-        }
+    let mut found = Vec::new();
+    for source in sources {
+        let (stored_bytes, report) = match &source {
+            Source::Record(place) => {
+                let Some(record) = batch.live(place)? else { continue };
+                let raw = or_damage(batch.value(place, &record))?.unwrap_or_default();
+                (raw.len(), decode_report(place, &raw))
+            }
+            Source::LetGo(number) => {
+                let at = let_go::row_key(*number);
+                let Some(raw) = batch.overlay.get(let_go::FAMILY, &at)? else { continue };
+                (raw.len(), MemberReport::decode(&raw))
+            }
+        };
+        found.push(Found { source, stored_bytes, report });
     }
-    Ok(Found { numbers, places })
+    Ok(found)
 }
 
-/// Whether the write that won the conflict reported at `place` has reached this node.
-fn has_winner(batch: &mut WriteBatch<'_>, place: &Key, key: &Key) -> Result<bool, StorageError> {
-    let Some(record) = batch.live(place)? else { return Ok(true) };
-    let report = decode_record(place, &batch.value(place, &record)?);
-    let Some(winner) = report.and_then(|(report, _)| report.winner) else { return Ok(true) };
+/// Whether the write that won the reported conflict has reached this node.
+fn has_winner(batch: &mut WriteBatch<'_>, found: &Found) -> Result<bool, StorageError> {
+    // These reports are made here, in the commit that stores the winner.
+    if batch.shared.is_site() || matches!(found.source, Source::LetGo(_)) {
+        return Ok(true);
+    }
+    let Some(Report { key, winner: Some(winner), .. }) = &found.report else { return Ok(true) };
     let current = batch.current(key)?;
     // A session adds its dots to the context only at its end.
     Ok(batch.has_seen(winner.header.dot)
         || !winner.header.beats(current.as_ref().map(|it| &it.header)))
 }
 
-fn remove(batch: &mut WriteBatch<'_>, found: &Found, uuid: Uuid) -> u64 {
-    for number in &found.numbers {
-        if let Err(error) = batch.dismiss(*number, uuid) {
-            batch.overlay.fail(error);
+fn remove(batch: &mut WriteBatch<'_>, reports: &Dismissal, found: &[Found]) {
+    for Found { source, stored_bytes, report } in found {
+        let timestamp = report.as_ref().map(|it| it.lost.header.version.timestamp);
+        batch.audit_as("dismiss", &reports.key, (reports.uuid, timestamp), false);
+        match source {
+            Source::Record(place) => batch.pending.deferred.push((place.clone(), None)),
+            Source::LetGo(number) => batch.remove_let_go(*number, *stored_bytes),
         }
     }
-    for place in &found.places {
-        batch.put_internal(place, None);
-    }
-    (found.numbers.len() + found.places.len()) as u64
 }
 
 /// Removes the reports, and returns their number.
-pub(crate) fn dismiss(batch: &mut WriteBatch<'_>, reports: &Dismissal) -> Result<u64, WriteError> {
-    let found = find(batch, reports)?;
-    Ok(remove(batch, &found, reports.uuid))
+pub(crate) fn dismiss(
+    batch: &mut WriteBatch<'_>,
+    reports: &Dismissal,
+    own: &[Source],
+) -> Result<u64, WriteError> {
+    let found = find(batch, reports, own)?;
+    remove(batch, reports, &found);
+    Ok(found.len() as u64)
 }
 
 /// Removes the reports if `write` succeeds. Its conditions must not inspect the value.
 pub(crate) fn resolve(
     batch: &mut WriteBatch<'_>,
-    reports: &Dismissal,
+    (reports, own): (&Dismissal, &[Source]),
     write: &Write,
     id: Option<&RequestId>,
 ) -> Result<Resolution, WriteError> {
-    let found = find(batch, reports)?;
-    if found.numbers.is_empty() && found.places.is_empty() {
+    let found = find(batch, reports, own)?;
+    if found.is_empty() {
         return Ok(match retries::check_retry(batch, id, Some(&write.key), [&write.change])? {
             RetryCheck::Retry(first) => {
                 Resolution::Written(retries::replay_write(batch, first, &write.key)?.dot)
@@ -118,8 +136,8 @@ pub(crate) fn resolve(
             RetryCheck::New => Resolution::NoReport,
         });
     }
-    for place in &found.places {
-        if !has_winner(batch, place, &write.key)? {
+    for report in &found {
+        if !has_winner(batch, report)? {
             return Ok(Resolution::WinnerMissing);
         }
     }
@@ -142,6 +160,6 @@ pub(crate) fn resolve(
         let receipt = client::write(batch, write, id, budget)?;
         Resolution::Written(receipt.unwrap_or_else(|| unreachable!("nothing was precomputed")).dot)
     };
-    remove(batch, &found, reports.uuid);
+    remove(batch, reports, &found);
     Ok(resolution)
 }

@@ -201,6 +201,7 @@ impl Writer {
             } else {
                 taken += 1;
                 self.parked.run(&mut batch, job, &mut self.responses);
+                batch.finish_job();
             }
             let has_time =
                 !self.shedder.is_sustained(now) || clock.instant() - now < BATCH_TIME_MAX;
@@ -263,6 +264,7 @@ impl Writer {
             shared.votes.publish(shared.engine.as_ref(), votes, batch.deleted_strong_keys());
         for causal in &batch.reported {
             shared.metrics.superseded.get_or_create(&[("causal", causal.name())]).inc();
+            shared.reported.notify_one();
         }
         shared.metrics.store_collected.inc_by(batch.collected);
         shared.metrics.store_held_dropped.inc_by(batch.held_dropped);

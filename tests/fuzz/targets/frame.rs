@@ -305,7 +305,7 @@ fn pushed(WireRecord { key, header, body }: WireRecord) -> Pushed {
     Pushed { key, header, body: Some(body), replaced: Some(Dot::new(7, 2)) }
 }
 
-fn pushes() -> [Push; 4] {
+fn pushes() -> [Push; 3] {
     let without_values = Pushed { body: None, replaced: None, ..pushed(record::sample(&[7; 40])) };
     [
         Push::Records { now: NOW, records: vec![pushed(record::sample(b"{}")), without_values] },
@@ -334,7 +334,7 @@ pub fn member() -> Member {
         gossip: at(1),
         peer: at(2),
         http: at(3),
-        software: "0.5.0".to_owned(),
+        software: "0.6.0".to_owned(),
     }
 }
 

@@ -104,7 +104,7 @@ fn member(number: u16) -> Member {
         gossip: at(1),
         peer: at(2),
         http: at(3),
-        software: "0.5.0".to_owned(),
+        software: "0.6.0".to_owned(),
     }
 }
 

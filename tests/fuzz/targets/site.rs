@@ -26,6 +26,7 @@ use kvs_core::proto::site::{
 use kvs_core::proto::wire;
 use kvs_runtime::config::Config;
 use kvs_runtime::telemetry::Metrics;
+use kvs_store::layout::is_member_report;
 use kvs_store::{Change, Lifetime, Write};
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::time::timeout;
@@ -195,7 +196,8 @@ impl World {
         let records = store.shared_ranges().find(&ALL_KEYS, usize::MAX, |key, header| {
             if header.origin == store.identity().node {
                 context.remove(&Run::up_to(header.dot).into());
-                if key == status || key.as_str().starts_with(&started) {
+                // The thief can make the hub lose a conflict on its own keys.
+                if key == status || key.as_str().starts_with(&started) || is_member_report(&key) {
                     return None;
                 }
             } else {

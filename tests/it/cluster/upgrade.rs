@@ -1,4 +1,4 @@
-//! An upgrade from the previous release and a rollback, under load.
+//! An upgrade from the previous release under load, and the way back.
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::client::text;
-use crate::support::command::{Ended, binary, clean, finish, kvs, old_binary};
+use crate::support::command::{Ended, binary, clean, finish, kvs, old_binary, on};
 use crate::support::fleet::{Follower, Source};
 use crate::support::{
     Client, Events, Node, SOON, Testbed, counts_to, ensure, eventually, site, skip,
@@ -210,13 +210,33 @@ async fn replace_binary(mut node: Node, binary: &OsString) -> Node {
     node
 }
 
+/// Follows the steps in UPGRADING.md, for a member or for the shop.
+async fn go_back(mut node: Node, old: &OsString, member: &Node) -> Node {
+    if node.place.name == "shop" {
+        on(&node, &["leave", "shop"]).expect(0);
+        node.ended(SOON).await;
+    } else {
+        on(&node, &["sync"]).expect(0);
+        node.stop().await;
+    }
+    node.place.binary.clone_from(old);
+    node.place.start_in_vain().failed(2, &["another disk format"]);
+    std::fs::remove_dir_all(node.place.data_dir()).unwrap();
+    if node.place.name == "shop" {
+        site::rekey(member, "shop", &mut node.place);
+    }
+    let node = node.restart().await;
+    node.serves().await;
+    node
+}
+
 async fn let_work(begun: &AtomicUsize) {
     counts_to("the clients work", begun, begun.load(Relaxed) + 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 #[ignore = "slow"]
-async fn an_upgrade_and_a_rollback_lose_nothing() {
+async fn an_upgrade_and_the_way_back_lose_nothing() {
     let Some(old) = old_binary() else {
         return skip("an upgrade needs the previous release; run: tests/long.sh upgrade");
     };
@@ -239,22 +259,21 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
     let rounds = Arc::<AtomicUsize>::default();
     let mut loads: Vec<_> = nodes.iter().map(|node| Load::start(node, &rounds)).collect();
 
-    let steps = [(SHOP, new), (0, new), (1, new), (2, new), (1, old), (SHOP, old)];
-    for (step, (at, build)) in steps.into_iter().enumerate() {
+    for (at, load) in loads.iter_mut().enumerate().take(SHOP + 1) {
         let_work(&rounds).await;
-        loads[at].finish().await;
-        let node = replace_binary(nodes.remove(at), build).await;
+        load.finish().await;
+        let node = replace_binary(nodes.remove(at), new).await;
         if at == SHOP {
             drop(follower);
             follower = follow(&node);
             site::settled(&node).await;
         }
-        loads[at] = Load::start(&node, &rounds);
+        *load = Load::start(&node, &rounds);
         nodes.insert(at, node);
         for member in &nodes[..SHOP] {
             member.sees_all_vote().await;
         }
-        use_neighbours(&nodes, step).await;
+        use_neighbours(&nodes, at).await;
         operate(&nodes, builds, &source, &follower).await;
     }
     let_work(&rounds).await;
@@ -264,6 +283,14 @@ async fn an_upgrade_and_a_rollback_lose_nothing() {
     // Under load, members on a busy machine can turn this session away for others until it times out.
     for member in &nodes[..SHOP] {
         member.client.sync().await;
+    }
+
+    drop(follower);
+    for at in [SHOP, 1] {
+        let node = nodes.remove(at);
+        let node = go_back(node, old, &nodes[0]).await;
+        nodes.insert(at, node);
+        nodes[0].sees_all_vote().await;
     }
 
     let rounds = rounds.load(Relaxed);

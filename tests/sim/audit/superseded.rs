@@ -4,7 +4,7 @@
 use kvs_core::model::causality::Causality;
 use kvs_core::model::{Content, Header, Key, Record};
 use kvs_exemptions::{Exemption, judge};
-use kvs_store::{Causal, Superseded, SupersededPage};
+use kvs_store::{Causal, Report, ReportPage};
 
 use super::{Audit, described};
 use crate::clock::is_plausible;
@@ -131,22 +131,22 @@ impl Audit {
         self.replays[*slot].losses.append(&mut losses);
     }
 
-    /// Checks that the node reports every loss exactly once, intact and in order.
-    pub fn reports(&self, slot: usize, page: &SupersededPage) {
-        let mut items = page.items.iter().peekable();
-        for loss in &self.replays[slot].losses {
-            if items.next_if(|item| is_report_of(item, loss)).is_none() && !loss.is_optional {
-                let what = format!("node {slot} reports {:?} instead of {loss:?}", items.peek());
-                self.violated(Some(&loss.key), &what);
+    /// Checks that the node has an intact report of every loss. It can have more than its commits
+    /// have made, because its peers return the reports that its disk has lost. A copy of
+    /// its disk reports the same writes, and such a report among the `others` may take the same place.
+    pub fn reports(&self, slot: usize, own: ReportPage, others: &[Report]) {
+        let ReportPage { mut items, truncated, .. } = own;
+        for loss in self.replays[slot].losses.iter().filter(|loss| !loss.is_optional) {
+            if let Some(at) = items.iter().position(|item| is_report_of(item, loss)) {
+                items.swap_remove(at);
+            } else if !others.iter().any(|it| {
+                it.key == loss.key && it.lost.header == loss.lost && it.lost.body.is_some()
+            }) {
+                self.violated(Some(&loss.key), &format!("node {slot} does not report {loss:?}"));
             }
         }
-        // The reports in commits that a disk lost leave a gap.
-        let exemptions = [(Exemption::LostReport, self.replays[slot].was_damaged)];
-        if let Err(breach) = judge("reports are missing", !page.truncated, exemptions) {
-            self.violated(None, &format!("{breach} on node {slot}"));
-        }
-        if items.peek().is_some() {
-            self.violated(None, &format!("node {slot} has no reason to report {:?}", items.peek()));
+        if truncated {
+            self.violated(None, &format!("node {slot} has dropped reports"));
         }
     }
 
@@ -170,7 +170,7 @@ fn is_same_write(a: &Header, b: &Header) -> bool {
     a.version.uuid == b.version.uuid && a.content == b.content
 }
 
-fn is_report_of(item: &Superseded, loss: &Loss) -> bool {
+fn is_report_of(item: &Report, loss: &Loss) -> bool {
     let body = item.lost.body.clone().unwrap_or_default();
     let lost = Record { header: item.lost.header.clone(), body };
     lost.is_intact()

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use kvs_core::model::{Content, Header, Key, NodeId, SiteNumber, SiteScope, Version};
 use kvs_exemptions::{Exemption, judge};
-use kvs_store::LostWrite;
+use kvs_store::layout::parse_place;
 use uuid::Uuid;
 
 use super::{Counts, SECOND};
@@ -441,7 +441,8 @@ impl Audit {
         if seat.id != old.origin {
             return Ok(());
         }
-        let is_reported = commit.records.iter().any(|(key, _)| LostWrite::describes(key, uuid));
+        let is_reported =
+            commit.records.iter().any(|(key, _)| parse_place(key).is_some_and(|it| it.1 == uuid));
         let (version, is_removed) = (Some(old.version), new.is_none());
         let has_left = is_removed && self.has_left_scope(commit.slot, key);
         let is_beaten = fate.places[..self.members()].iter().any(|place| place.top > version);

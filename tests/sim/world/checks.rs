@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use kvs_core::model::{Header, Key, Prefix};
+use kvs_core::model::{Header, Key};
 use kvs_core::proto::merkle::{ElementKey, MerkleTree};
 use kvs_store::engine::Family;
-use kvs_store::layout::is_member_report;
+use kvs_store::layout::{decode_report, is_member_report};
+use kvs_store::{Report, Reporter};
 
 use super::World;
 use crate::client::{lock, look};
@@ -34,9 +35,13 @@ impl World {
             }
             let held = self.audit_node(node.slot, up);
             if is_thorough {
-                let page =
-                    up.store.reports().page_now(&Prefix::all(), None, usize::MAX, usize::MAX);
-                lock(&self.audit).reports(node.slot, &page.expect("the disk can be read"));
+                let records = report_records(node).filter_map(|(place, _)| {
+                    let record = up.store.record_now(&place).expect("the disk can be read")?;
+                    decode_report(&place, &record.body)
+                });
+                let is_other = |it: &Report| !matches!(it.by, Reporter::Member(id, _) if id == up.identity.node);
+                let others: Vec<_> = records.filter(is_other).collect();
+                lock(&self.audit).reports(node.slot, up.store.reports().own_now(), &others);
             }
             lock(&self.audit).shows_whole(node.slot, &held);
             let all = held.into_iter().chain(report_records(node)).collect();

@@ -125,6 +125,12 @@ put_program() {
     switch_program
 }
 
+# The name of a database says what format it has.
+formats() { find "$data/" -maxdepth 1 -regex '.*/db-[0-9]+' 2>/dev/null | sort || true; }
+
+# Whether the binary that is kept may be unable to open the data.
+has_migrated() { [[ ! -e $before/formats || $(<"$before/formats") != "$(formats)" ]]; }
+
 keep_release() {
     local file
     # $work may be on another file system, and a move from there could stop halfway.
@@ -132,16 +138,18 @@ keep_release() {
     rm -rf "$before.new"
     mkdir "$before.new"
     for file in "${release[@]}"; do [[ ! -e $file ]] || cp -p "$file" "$before.new"; done
+    formats >"$before.new/formats"
     mv "$before.new" "$before"
     sync -f "$before"
 }
 
-# Puts back the files of a release whose successor has not proven itself.
+# Puts back the files of a release whose successor has not proven itself. Migrated data keeps its binary.
 undo_release() {
     local file kept
     [[ -d $before ]] || return 0
     touch "$stale"
     for file in "${release[@]}"; do
+        if [[ $file == "$program" ]] && has_migrated; then continue; fi
         kept=$before/${file##*/}
         trash+=("$file.new")
         if [[ -e $kept ]]; then cp -p "$kept" "$file.new" && mv "$file.new" "$file"; else rm -f "$file"; fi ||
@@ -324,6 +332,12 @@ do_update() {
         return
     fi
     show_log 20 || true
+    # It must not migrate its data after the check.
+    service stop kvs || true
+    if has_migrated; then
+        restart || true
+        fail "the node did not recover, and cannot be rolled back, because it has migrated its data; mend the cause, and run this command again"
+    fi
     undo_release
     if restart && await; then fail "the node did not recover, and was rolled back"; fi
     fail "the node was rolled back, but is still not ready"

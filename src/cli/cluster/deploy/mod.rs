@@ -236,7 +236,7 @@ pub(crate) fn write_files(dir: &Path, changes: &[(String, Option<String>)]) -> R
 
 /// Returns what `sha256sum` prints, since a bare host has no kvs.
 fn checksum(bytes: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, bytes);
+    let digest = aws_lc_rs::digest::digest(&aws_lc_rs::digest::SHA256, bytes);
     let bytes = digest.as_ref().try_into().unwrap_or_default();
     blake3::Hash::from_bytes(bytes).to_string()
 }

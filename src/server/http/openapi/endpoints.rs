@@ -630,8 +630,8 @@ static SUPERSEDED: ApiEndpoint = ApiEndpoint {
               a value that the members have lost, as in a restore.",
     query: Some(schema_of::<superseded::SupersededQuery>),
     replies: &[Success::json::<SupersededBody<'_>>(
-        "Up to `limit` reports (default 1,000) in merge order, or fewer if they exceed \
-         `limits.body_bytes_max`. An empty list means there are no more for now.",
+        "Up to `limit` reports (default 1,000) in the order in which the node found them, or fewer \
+         if they exceed `limits.body_bytes_max`. An empty list means there are no more for now.",
     )],
     errors: &[KEY_ERRORS, READ_ERRORS, &[Code::BadCursor]],
     example_path: Some("/superseded/lost?limit=1"),

@@ -14,22 +14,21 @@ use crate::http::extract::{
     Exact, Limit, NoParams, Params, ReportPrefix, RequestBody, SwapKey, WriteHeaders,
 };
 use crate::http::respond::{self, JSON, ProblemResponse};
-use crate::ops::{
-    Caller, Error, LossReport, LostWrites, Ops, ReportCursor, Right, Seen, WriteOptions,
-};
+use crate::ops::{Caller, Error, NamedReport, Ops, Reports, Right, Seen, WriteOptions};
 use kvs_client::api::reports::Resolved;
 use kvs_client::api::request::parse_uuid;
 use kvs_client::api::schema::ReportCursorSchema;
 use kvs_client::api::{Erased, SupersededBody, SupersededItem};
 use kvs_core::model::Key;
 use kvs_store::Write;
+use kvs_store::feed::FeedPosition;
 
 #[derive(Default, Deserialize, JsonSchema)]
 #[serde(default)]
 pub(in crate::http) struct SupersededQuery {
     limit: Limit,
-    /// The `next` cursor from a previous response. Defaults to the oldest report. After a member has
-    /// restarted, it lists the unresolved reports of the other nodes again.
+    /// The `next` cursor from a previous response. Defaults to the oldest report. After a node has
+    /// restarted, it lists the unresolved reports again.
     #[schemars(with = "ReportCursorSchema")]
     since: Option<String>,
     exact: Exact,
@@ -40,8 +39,8 @@ pub(in crate::http) async fn list(
     ReportPrefix(caller, prefix): ReportPrefix,
     Params(query): Params<SupersededQuery>,
 ) -> Result<Response, Error> {
-    let since = query.since.as_deref().map(ReportCursor::parse).transpose()?;
-    let page = LostWrites::new(&ops).list(&caller, &prefix, since, query.limit.0).await?;
+    let since = query.since.as_deref().map(parse_cursor).transpose()?;
+    let page = Reports::new(&ops).list(&caller, &prefix, since, query.limit.0).await?;
     let form = query.exact.form();
     let text = page.render(move |page, to| {
         let body = SupersededBody {
@@ -54,8 +53,13 @@ pub(in crate::http) async fn list(
     Ok(respond::ok(JSON, text.await?))
 }
 
-fn describe(report: &LossReport, form: ContentForm) -> SupersededItem<'_> {
-    let item = envelope::superseded(&report.writes, form);
+/// A client may come from a member of 0.6.0, whose cursors have a second part.
+fn parse_cursor(text: &str) -> Result<FeedPosition, Error> {
+    text.split('_').next().and_then(FeedPosition::parse).ok_or(Error::BAD_CURSOR)
+}
+
+fn describe(report: &NamedReport, form: ContentForm) -> SupersededItem<'_> {
+    let item = envelope::superseded(&report.report, form);
     SupersededItem {
         site: report.site.clone(),
         member: report.member.clone(),
@@ -84,7 +88,7 @@ pub(in crate::http) async fn dismiss(
 ) -> Result<Json<Erased>, Error> {
     let key = Key::parse(path.as_str())?;
     let uuid = lost_uuid(query.uuid.as_deref())?;
-    let deleted = LostWrites::new(&ops).dismiss(&caller, key, uuid, query.site).await?;
+    let deleted = Reports::new(&ops).dismiss(&caller, key, uuid, query.site).await?;
     Ok(Json(Erased { deleted }))
 }
 
@@ -118,7 +122,7 @@ pub(in crate::http) async fn resolve(
     let uuid = headers.uuid_or(swap.uuid)?;
     let write = Write { key, change: swap.change, conditions: vec![swap.condition], uuid };
     let options = WriteOptions { is_retry: headers.is_retry, body, ..WriteOptions::default() };
-    let written = LostWrites::new(&ops).resolve(&caller, write, report, options).await;
+    let written = Reports::new(&ops).resolve(&caller, write, report, options).await;
     let written = written.map_err(|error| ProblemResponse::of_swap(error, query.exact.form()))?;
     let response = Json(Resolved { written: written.is_some() }).into_response();
     Ok(match written {
@@ -135,7 +139,7 @@ pub(in crate::http) async fn merge(
 ) -> Result<Response, Error> {
     caller.check_token()?;
     let (merged, _permit) = body.merged(&caller).await?;
-    let text = LostWrites::new(&ops).reserve(&caller, merged).await?.render(|merged, to| {
+    let text = Reports::new(&ops).reserve(&caller, merged).await?.render(|merged, to| {
         to.extend_from_slice(merged.as_bytes());
         Ok(())
     });

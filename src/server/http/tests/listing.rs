@@ -73,9 +73,9 @@ async fn a_report_shows_both_writes_and_a_page_leads_to_the_next() {
     assert_eq!(some["items"].as_array().unwrap().len(), 2);
     let exact = get(&ops, "/superseded/app/?limit=1&exact=true").await;
     assert_eq!(exact["items"][0]["winner"]["data"], serde_json::json!({ "won": 1 }));
-    // Another node's cursor restarts the listing and sets `truncated`.
-    let other = get(&ops, "/superseded?since=0123456789abcdef-3").await;
-    assert_eq!((other["items"].as_array().unwrap().len(), &other["truncated"]), (5, &true.into()));
+    // Another node's cursor restarts the listing, which misses nothing.
+    let other = get(&ops, "/superseded?since=0123456789abcdef-3_0123456789abcdef-1").await;
+    assert_eq!((other["items"].as_array().unwrap().len(), &other["truncated"]), (5, &false.into()));
 }
 
 #[tokio::test]

@@ -37,6 +37,15 @@ pub(crate) fn handles(
     clock: Clock,
     change: impl FnOnce(&mut Config),
 ) -> Handles {
+    handles_in(None, engine, clock, change)
+}
+
+fn handles_in(
+    cluster: Option<uuid::Uuid>,
+    engine: Arc<dyn Engine>,
+    clock: Clock,
+    change: impl FnOnce(&mut Config),
+) -> Handles {
     let mut config = Config::defaults().unwrap();
     // The writer is a real thread, which a busy machine can stall.
     config.quorum.timeout = Duration::from_secs(60);
@@ -56,7 +65,7 @@ pub(crate) fn handles(
         boot: None,
         recent_bytes_max: 0,
         merkle_key: [5; 32],
-        cluster: None,
+        cluster,
         history_depth: config.history_depth(),
         idempotency_bytes_max: config.limits.idempotency_bytes_max,
         audit,
@@ -96,7 +105,8 @@ pub(crate) fn handles(
 
 /// Creates the only member of a cluster, to which sites can be added.
 pub(crate) fn hub() -> Arc<Ops> {
-    let node = handles(Arc::new(Memory::default()), Clock::system(), |_| {});
+    let cluster = Some(uuid::Uuid::from_u128(1));
+    let node = handles_in(cluster, Arc::new(Memory::default()), Clock::system(), |_| {});
     let (hub, runner) = Hub::new(HubParts {
         links: kvs_cluster::HubLinks::default(),
         store: node.store.clone(),

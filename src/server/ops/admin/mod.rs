@@ -119,7 +119,9 @@ impl Admin {
         let leave =
             async move { send_and_await(&requests, |reply| LeaveRequest { force, reply }).await };
         self.run_exclusive(&self.ops.admin_queues.leaving, leave).await?.map_err(leave_error)?;
-        Ok(Left { superseded: self.ops.store().reports().count_local() as u64 })
+        // The node has left, even if it cannot read its reports.
+        let superseded = self.ops.store().reports().count_local().await.unwrap_or_default() as u64;
+        Ok(Left { superseded })
     }
 
     async fn retire(&self, name: &str, force: bool) -> Result<Left, Error> {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! NAME/backup.json    the manifest, with the size and hash of each file
-//! NAME/db-8/          a point-in-time copy of the database
+//! NAME/db-9/          a point-in-time copy of the database
 //! ```
 //!
 //! The manifest is written last, after the copy has been verified, and only then is the directory
@@ -21,8 +21,8 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::engine::rocks::DATABASE_DIR;
 use crate::engine::rocks::RocksSettings;
+use crate::engine::rocks::{DATABASE_DIRS, database_dir};
 pub use crate::types::BackupError;
 pub use close::closed_key;
 use kvs_core::model::Timestamp;
@@ -100,8 +100,9 @@ impl Backup {
     /// out, because their checksums are verified on every read. A damaged log merely looks shorter.
     pub fn damaged_logs(&self, dir: &Path) -> Vec<PathBuf> {
         let mut damaged = Vec::new();
+        let Ok(database) = database_dir(dir) else { return damaged };
         for (name, sum) in &self.files {
-            let path = dir.join(DATABASE_DIR).join(name);
+            let path = database.join(name);
             if path.extension().is_some_and(|kind| kind == "sst" || kind == "blob") {
                 continue;
             }
@@ -127,7 +128,7 @@ impl Backup {
 /// Whether a directory with this name would be taken for a part of another backup, or for an
 /// unfinished one.
 pub fn is_reserved(name: &str) -> bool {
-    name == DATABASE_DIR || name.ends_with(PARTIAL)
+    DATABASE_DIRS.contains(&name) || name.ends_with(PARTIAL)
 }
 
 /// Checks that a directory may be opened for writing.
@@ -182,7 +183,8 @@ fn delete_old(dir: &Path, keep: usize, step: &dyn Fn() -> io::Result<()>) -> io:
 
 /// Removes a backup, if there is one. That can take long, so each file is a `step`.
 fn remove_backup(dir: &Path, step: &dyn Fn() -> io::Result<()>) -> io::Result<()> {
-    for file in fs::read_dir(dir.join(DATABASE_DIR)).into_iter().flatten().flatten() {
+    let files = database_dir(dir).into_iter().flat_map(fs::read_dir);
+    for file in files.flatten().flatten() {
         // If this fails, so does the last call.
         let _ = fs::remove_file(file.path());
         step()?;

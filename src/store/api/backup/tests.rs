@@ -7,6 +7,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::api::Store;
+use crate::engine::rocks::DATABASE_DIR;
 use crate::format::commits::commit_meta;
 use crate::format::meta;
 use crate::rocks::Rocks;

@@ -1,23 +1,27 @@
 //! Wipes the values that have left a site's scope from its files, where a thief could find them.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
+use bytes::Bytes;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::Maintenance;
 use crate::batch::WriteBatch;
 use crate::engine::{Family, StorageError};
 use crate::format::meta::{self, Grant};
-use crate::format::{Remembered, codec, requests};
-use crate::types::{OperationResult, WriteError};
-use kvs_core::model::Timestamp;
-use kvs_core::model::{Key, SiteScope};
+use crate::format::records::visit_headers;
+use crate::format::{LostWrite, Remembered, codec, requests};
+use crate::types::{Base, OperationResult, WriteError};
+use kvs_core::model::site::KeyRange;
+use kvs_core::model::{Key, SiteNumber, SiteScope, Timestamp};
 
 /// Lets the site drop the rest of a prefix first. It doubles after a failure, since a wipe is costly.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
-/// How many remembered responses one job of the writer looks at.
-const RESPONSES_PER_STEP: usize = 1024;
+/// How many remembered responses or reports one job of the writer looks at.
+const ITEMS_PER_STEP: usize = 1024;
+const BYTES_PER_STEP: u64 = 1 << 20;
 
 impl Maintenance {
     /// Wipes a site's files whenever keys have left its scope, until `stop` is cancelled.
@@ -58,13 +62,10 @@ impl Maintenance {
         while let Some(from) = next {
             next = self.store.run(None, move |batch| Ok(strip_responses(batch, &from)?)).await?;
         }
-        let mut next = Some(self.store.shared.cached_meta().reports.first);
-        while let Some(from) = next {
-            let job = self.store.reports().step(from, |batch, number| {
-                let grant: Grant = batch.overlay.meta(meta::GRANT)?.unwrap_or_default();
-                Ok(batch.drop_hidden_base(number, &grant.terms.scope)?)
-            });
-            next = job.await?;
+        self.migrate().await?;
+        let mut next = Some(SiteNumber::within(self.store.identity().node).reports());
+        while let Some(rest) = next {
+            next = self.store.run(None, move |batch| Ok(drop_hidden_bases(batch, &rest)?)).await?;
         }
         self.store.blocking(move |store| store.shared.engine.wipe(&|| stop.is_cancelled())).await?;
         let finish = self.store.run(None, move |batch| {
@@ -98,6 +99,35 @@ pub(super) fn uncounted_terms(
     Ok(changed_at.filter(|at| Some(*at) != counted))
 }
 
+/// Drops the bases of some of the `reports` whose keys are outside the scope, because other nodes may
+/// have written those values. Returns the reports that are left.
+fn drop_hidden_bases(
+    batch: &mut WriteBatch<'_>,
+    reports: &KeyRange,
+) -> Result<Option<KeyRange>, StorageError> {
+    let scope = batch.overlay.meta::<Grant>(meta::GRANT)?.unwrap_or_default().terms.scope;
+    let (mut places, mut bytes, mut rest) = (Vec::new(), 0, None);
+    visit_headers(&*batch.shared.engine, &reports.start, Some(&reports.end), |place, found| {
+        if places.len() >= ITEMS_PER_STEP || bytes >= BYTES_PER_STEP {
+            rest = Some(Bytes::copy_from_slice(place)..reports.end.clone());
+            return ControlFlow::Break(());
+        }
+        bytes += found.header.content.size();
+        places.extend(Key::from_bytes(place));
+        ControlFlow::Continue(())
+    })?;
+    for place in places {
+        if let Some(record) = batch.live(&place)?
+            && let Some((report, base)) = LostWrite::decode(&batch.value(&place, &record)?)
+            && base != Base::Unknown
+            && !scope.reads(&report.key)
+        {
+            batch.pending.deferred.push((place, Some(report.encode(&Base::Unknown).into())));
+        }
+    }
+    Ok(rest)
+}
+
 /// Removes the values outside the scope from some remembered responses, starting at `from`. A retry
 /// is still recognized. Returns where to continue.
 fn strip_responses(
@@ -105,8 +135,8 @@ fn strip_responses(
     from: &[u8],
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let scope = batch.shared.sites.scope().unwrap_or_default();
-    let mut names = requests::names(batch.shared.engine.as_ref(), from, RESPONSES_PER_STEP + 1)?;
-    let next = names.split_off(names.len().min(RESPONSES_PER_STEP)).pop();
+    let mut names = requests::names(batch.shared.engine.as_ref(), from, ITEMS_PER_STEP + 1)?;
+    let next = names.split_off(names.len().min(ITEMS_PER_STEP)).pop();
     for name in names {
         let Some(raw) = batch.overlay.get(Family::Requests, &name)? else { continue };
         let (fingerprint, mut response) = requests::decode(&raw)?;

@@ -1,4 +1,4 @@
-//! A point-in-time copy of the database, made of hard links in `db-8.checkpoint`.
+//! A point-in-time copy of the database, made of hard links in `db-9.checkpoint`.
 
 use std::fs;
 use std::path::PathBuf;

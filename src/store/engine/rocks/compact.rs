@@ -13,7 +13,7 @@ use super::{Database, Rocks, dir};
 use crate::engine::StorageError;
 use crate::engine::{Engine as _, Family};
 
-pub(super) const BLOB_FAMILIES: [Family; 2] = [Family::Values, Family::Superseded];
+pub(super) const BLOB_FAMILIES: [Family; 2] = [Family::Values, Family::Reports];
 /// A scan steps over the deletion marker of every removed record until a compaction drops it, and
 /// an idle database never compacts. This many markers in the memtable of `records` cause a flush.
 pub(super) const BUFFERED_MARKERS_MAX: u64 = 8192;

@@ -2,10 +2,10 @@
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `db-8.partial` | the new database, until it is complete |
-//! | `db-8.new` | the complete one, until the old one is out of the way |
-//! | `db-8.old` | the old one, until it is deleted or kept |
-//! | `db-8.damaged` | the last old database that may have data that its replacement lacks |
+//! | `db-9.partial` | the new database, until it is complete |
+//! | `db-9.new` | the complete one, until the old one is out of the way |
+//! | `db-9.old` | the old one, until it is deleted or kept |
+//! | `db-9.damaged` | the last old database that may have data that its replacement lacks |
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};

@@ -185,7 +185,7 @@ impl Engine for Salvaged {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         match self.database.get(family, key, &ReadOptions::default()) {
             Ok(None) | Err(_) if family == Family::Values => Ok(self.blob(key)),
-            Err(_) if family == Family::Superseded => Ok(self.blob(key)),
+            Err(_) if family == Family::Reports => Ok(self.blob(key)),
             found => found,
         }
     }

@@ -23,7 +23,7 @@ use crate::feed::{FeedEntry, FeedPosition, FeedReader};
 use crate::verify::tests::verified;
 use crate::write::sweep::Swept;
 use crate::{
-    MergeResult, Operation, OperationResult, Settings, Store, Superseded, WriteError, layout,
+    Causal, MergeResult, Operation, OperationResult, Report, Settings, Store, WriteError, layout,
 };
 use kvs_core::model::{Dot, Key, NodeId, Prefix, Record, Timestamp};
 use kvs_core::proto::context::{CausalContext, Run};
@@ -44,8 +44,8 @@ const BLOB_THRESHOLD_BYTES: usize = 64;
 /// Size limits for remembered requests. The small ones force evictions but still fit one batch.
 const REQUESTS_BYTES: [u64; 4] = [1 << 24, 1 << 24, 12_000, 16_000];
 
-/// Size limits for reports of superseded writes. The small one forces evictions.
-const REPORTS_BYTES: [u64; 3] = [1 << 24, 1 << 24, 2_000];
+/// Size limits for reports. The small one has `let_go` reports dropped.
+const REPORTS_BYTES: [u64; 3] = [1 << 24, 1 << 24, 300];
 
 /// Event counts by kind.
 type Tally = BTreeMap<&'static str, u64>;
@@ -308,6 +308,7 @@ impl Machine {
                 node.store().run(None, |batch| Ok(batch.restamp_skewed()?)).await.map_err(text)?;
             }
             self.model.restamp_skewed(&self.headers()?);
+            self.write_reports()?;
         }
         // The tests in `dead` check how the GC horizon moves.
         for node in &self.nodes {
@@ -326,6 +327,7 @@ impl Machine {
             let both = Swept { dropped: first.dropped + second.dropped, ..first };
             same(&format!("{}: swept", node.name), both, Swept { expired, dropped, more: false })?;
         }
+        self.write_reports()?;
         for (what, count) in [("expired", expired), ("revived", revived), ("dropped", dropped)] {
             if count > 0 {
                 self.count(what);
@@ -341,6 +343,7 @@ impl Machine {
         }
         self.learn_actor();
         let restamped = self.model.open(clock, &self.headers()?);
+        self.write_reports()?;
         same("sessions opened", openings.len(), restamped.map_or(0, |_| 2))?;
         self.count(match restamped {
             None => "clocks disagree",
@@ -365,11 +368,8 @@ impl Machine {
             exchange.apply(Vec::new(), nothing).await.map_err(text)?;
             exchange.finish().await.map_err(text)?;
         }
-        // The model does not know the size of a report, so it learns whether one did not fit.
-        let log = self.nodes[0].store().shared.cached_meta().reports;
-        let is_full =
-            self.bounds.reports == REPORTS_BYTES[2] && log.next == self.model.lost.len() as u64 + 1;
-        self.model.let_go(&key, is_full);
+        self.model.let_go(&key);
+        self.write_reports()?;
         self.met.note(&self.model, &[]);
         Ok(())
     }
@@ -381,6 +381,27 @@ impl Machine {
             headers.extend(record.map(|record| (key.clone(), record.header)));
         }
         Ok(headers)
+    }
+
+    /// Ends a job in the model.
+    fn write_reports(&mut self) -> Result<(), String> {
+        for place in std::mem::take(&mut self.model.unwritten) {
+            self.learn_actor();
+            self.learn_timestamps()?;
+            let record = self.nodes[0].store().record_now(&place).map_err(text)?;
+            self.model.write_report(&place, record.ok_or(format!("{place} is missing"))?);
+        }
+        Ok(())
+    }
+
+    fn learn_timestamps(&mut self) -> Result<(), String> {
+        let store = self.nodes[0].store();
+        let from =
+            FeedPosition { position: self.model.feed.len() as u64, ..store.feed().position() };
+        let later = store.feed().read(from, usize::MAX).map_err(text)?.unwrap_or_default();
+        self.model.drawn =
+            later.iter().map(|it| (it.header.dot, it.header.version.timestamp)).collect();
+        Ok(())
     }
 
     fn learn_actor(&mut self) {
@@ -420,6 +441,7 @@ impl Machine {
             (Asked::Apply(records), Reply::MergeResult(applied)) => {
                 let lost = self.model.lost.len();
                 let expected = self.model.apply(records);
+                self.write_reports()?;
                 if self.model.lost.len() > lost {
                     self.count("superseded");
                 }
@@ -448,12 +470,9 @@ impl Machine {
         }
         let (store, forgotten) = (self.nodes[0].store().clone(), self.model.forgotten);
         let cost = |uuid, key: Option<&Key>| cost(&store, uuid, key);
-        let from =
-            FeedPosition { position: self.model.feed.len() as u64, ..store.feed().position() };
-        let later = store.feed().read(from, usize::MAX).map_err(text)?.unwrap_or_default();
-        self.model.drawn =
-            later.iter().map(|it| (it.header.dot, it.header.version.timestamp)).collect();
+        self.learn_timestamps()?;
         let expected = self.model.ask(request, uuid, cost);
+        self.write_reports()?;
         if self.model.forgotten > forgotten {
             self.count("forgotten");
         }
@@ -504,7 +523,7 @@ impl Machine {
                 compare_revisions(store, &self.model, &self.met).await?;
                 compare_families(store, &self.model)?;
                 compare_feed(store, &self.model)?;
-                truncated |= compare_superseded(store, &self.model, self.bounds.reports)?;
+                truncated |= compare_reports(store, &self.model, self.bounds.reports).await?;
                 store.check_invariants(true);
                 verify(store)?;
                 compare_requests(store, &self.model, self.bounds.requests)
@@ -554,67 +573,49 @@ fn compare_feed(store: &Store, model: &Model) -> Result<(), String> {
     same("the feed", found.iter().map(told).collect(), model.feed.clone())
 }
 
-/// Checks that the store keeps as many of the latest reports as fit. Returns whether any were
-/// dropped.
-fn compare_superseded(store: &Store, model: &Model, bytes_max: u64) -> Result<bool, String> {
-    let read = |prefix: &Prefix, since, limit, bytes| {
-        let mut page = store.reports().page_now(prefix, since, limit, bytes).map_err(text)?;
+/// Checks that the store has every report, apart from the oldest `let_go` reports that do not fit.
+/// Returns whether any were dropped.
+async fn compare_reports(store: &Store, model: &Model, bytes_max: u64) -> Result<bool, String> {
+    let read = async |prefix: &Prefix, since, limit, bytes| {
+        let mut page = store.reports().page(prefix, since, limit, bytes).await.map_err(text)?;
         // The model in `past` checks the bases.
         page.items.iter_mut().for_each(|item| item.base = crate::Base::Unknown);
         Ok::<_, String>(page)
     };
-    let expected = model.superseded();
-    let whole = read(&Prefix::all(), None, usize::MAX, usize::MAX)?;
-    let missing = expected.len().saturating_sub(whole.items.len());
-    // The oldest of each kind go first.
-    let kind = |item: &Superseded| usize::from(item.causal == crate::Causal::LetGo);
-    let mut surplus = [0_isize; 2];
-    for item in &expected {
-        surplus[kind(item)] += 1;
-    }
-    for item in &whole.items {
-        surplus[kind(item)] -= 1;
-    }
-    let (dropped, kept): (Vec<_>, Vec<_>) = expected.iter().cloned().partition(|item| {
-        surplus[kind(item)] -= 1;
-        surplus[kind(item)] >= 0
-    });
-    let mut kept = kept;
-    // Large values go before any report; see `shared_reports`.
-    for (kept, found) in kept.iter_mut().zip(&whole.items) {
-        kept.lost.body.take_if(|_| found.lost.body.is_none() && bytes_max == REPORTS_BYTES[2]);
-    }
-    let kept = &kept[..];
-    same("reports", &whole.items[..], kept)?;
-    same("truncated", whole.truncated, missing > 0)?;
-    same("where the reports end", whole.next.position, expected.len() as u64)?;
-    let (_, bytes) = entries(store, Family::Superseded)?;
-    let fits = bytes <= bytes_max || kept.len() == 1;
+    let by_kind = |reports: &[Report]| -> (Vec<_>, Vec<_>) {
+        reports.iter().cloned().partition(|report| report.causal == Causal::LetGo)
+    };
+    let whole = read(&Prefix::all(), None, usize::MAX, usize::MAX).await?;
+    let (mut copies, conflicts) = by_kind(&model.reports());
+    let found = by_kind(&whole.items);
+    let dropped: Vec<_> = copies.drain(..copies.len().saturating_sub(found.0.len())).collect();
+    let (_, bytes) = entries(store, Family::Reports)?;
+    let fits = store.shared.cached_meta().reports.let_go_bytes <= bytes_max || copies.len() == 1;
     same(&format!("{bytes} bytes of reports fit"), fits, true)?;
+    same("reports", found, (copies, conflicts))?;
+    same("truncated", whole.truncated, !dropped.is_empty())?;
     // Some dropped report must not have fit. This is an upper bound on its size.
     let room = dropped.iter().map(|it| it.lost.header.content.size() + 2_000).max();
     same("dropped to save space", room.is_none_or(|room| bytes + room > bytes_max), true)?;
     // Check pagination.
     let (below, mut since, mut paged) = (Prefix::parse("a").unwrap(), None, Vec::new());
     loop {
-        let page = read(&below, since, 2, 100)?;
-        let small =
-            |items: &[Superseded]| items.iter().map(Superseded::content_bytes).sum::<usize>();
-        let is_small = page.items.len() < 2 || small(&page.items) <= 100;
-        same("a small page", page.items.len() <= 2 && is_small, true)?;
-        same("a gap without a reason", missing == 0 && page.truncated, false)?;
+        let page = read(&below, since, 2, 1000).await?;
+        let bytes: usize = page.items.iter().map(Report::content_bytes).sum();
+        same("a small page", page.items.len() < 2 || page.items.len() == 2 && bytes <= 1000, true)?;
+        same("a gap without a reason", dropped.is_empty() && page.truncated, false)?;
         since = Some(page.next);
         if page.items.is_empty() {
             break;
         }
         paged.extend(page.items);
     }
-    let matching = kept.iter().filter(|item| below.names_or_covers(&item.key)).cloned();
+    let matching = whole.items.iter().filter(|item| below.names_or_covers(&item.key)).cloned();
     same("reports under a", paged, matching.collect())?;
     let other = since.map(|at| FeedPosition { epoch: !at.epoch, ..at });
-    let again = read(&Prefix::all(), other, usize::MAX, usize::MAX)?;
-    same("position from another epoch", (&again.items[..], again.truncated), (kept, true))?;
-    Ok(missing > 0)
+    let again = read(&Prefix::all(), other, usize::MAX, usize::MAX).await?;
+    same("position from another process", again.items, whole.items)?;
+    Ok(!dropped.is_empty())
 }
 
 async fn compare_reads(store: &Store, model: &Model) -> Result<(), String> {

@@ -12,9 +12,10 @@ use uuid::Uuid;
 
 use crate::clocks::hlc::SPREAD_MAX;
 use crate::feed::Cause;
+use crate::format::reports::place_of;
 use crate::{
     CURRENT_BYTES_MAX, Causal, Change, Counts, Entry, Lifetime, MergeResult, Operation,
-    OperationResult, Outcome, Revision, Superseded, Txn, TxnDone, Write,
+    OperationResult, Outcome, Report, Reporter, Revision, Txn, TxnDone, Write,
 };
 use kvs_core::model::causality::Causality;
 use kvs_core::model::record::RecordHash;
@@ -165,6 +166,8 @@ pub(super) struct Model {
     pub feed: Vec<Told>,
     /// Every write ever reported as superseded.
     pub lost: Vec<Lost>,
+    /// The places of the reports whose records are written at the end of the current job.
+    pub unwritten: Vec<Key>,
 }
 
 impl Model {
@@ -189,6 +192,7 @@ impl Model {
             forgotten: 0,
             feed: Vec::new(),
             lost: Vec::new(),
+            unwritten: Vec::new(),
         }
     }
 
@@ -286,12 +290,17 @@ impl Model {
     }
 
     pub(super) fn scan(&self) -> Vec<(Key, Entry)> {
-        self.records.keys().filter_map(|key| Some((key.clone(), self.get(key)?))).collect()
+        self.records
+            .keys()
+            .filter(|key| !key.is_internal())
+            .filter_map(|key| Some((key.clone(), self.get(key)?)))
+            .collect()
     }
 
     pub(super) fn counts(&self) -> Counts {
-        let keys = self.records.values().filter(|held| self.is_live(held) && !held.marked).count();
-        Counts { keys: keys as u64, tombstones: (self.records.len() - keys) as u64 }
+        let public = self.records.iter().filter(|(key, _)| !key.is_internal());
+        let keys = public.clone().filter(|(_, held)| self.is_live(held) && !held.marked).count();
+        Counts { keys: keys as u64, tombstones: (public.count() - keys) as u64 }
     }
 
     pub(super) fn revisions(&self, key: &Key) -> Vec<Revision> {
@@ -683,6 +692,9 @@ impl Model {
         let header = &held.record.header;
         let report = self.lost.len() as u64 + 1;
         self.feed.push((key.clone(), header.clone(), Cause::Superseded { report }));
+        if causal != Causal::LetGo {
+            self.unwritten.push(place_of(None, report, key, header.version.uuid));
+        }
         self.lost.push(Lost {
             key: key.clone(),
             at: self.now,
@@ -696,8 +708,15 @@ impl Model {
         }
     }
 
+    /// Writes the record of a report. The model does not know how that is encoded.
+    pub(super) fn write_report(&mut self, place: &Key, Record { header, body }: Record) {
+        let change = Change::Put { content: header.content, body, lifetime: Lifetime::Unbounded };
+        self.put(place, &change, header.version.uuid, None);
+        self.high_water = self.high_water.max(self.shared_to);
+    }
+
     /// All reports, as a client would see them now.
-    pub(super) fn superseded(&self) -> Vec<Superseded> {
+    pub(super) fn reports(&self) -> Vec<Report> {
         let shown = |lost: &Lost| {
             let Lost { key, at, causal, in_txn, record, winner } = lost;
             let winner = winner.as_ref().map(|winner| {
@@ -707,7 +726,8 @@ impl Model {
                 let body = if is_delete { Some(Bytes::new()) } else { body };
                 Entry { header: winner.clone(), body }
             });
-            Superseded {
+            Report {
+                by: Reporter::Own,
                 key: key.clone(),
                 at: *at,
                 causal: *causal,
@@ -815,19 +835,14 @@ impl Model {
         }
     }
 
-    /// Removes a record that a peer has seen but no longer has. `is_full` is set if there was
-    /// no room for a copy.
-    pub(super) fn let_go(&mut self, key: &Key, is_full: bool) {
+    /// Removes a record that a peer has seen but no longer has.
+    pub(super) fn let_go(&mut self, key: &Key) {
         let Some(held) = self.records.get(key) else { return };
         let header = held.record.header.clone();
         self.announce_expiry(key);
         if self.live(key).is_some() {
             let is_own = header.origin == self.rules.node;
-            if is_own {
-                self.lose(key, Causal::Unknown, None);
-            } else if !is_full {
-                self.lose(key, Causal::LetGo, None);
-            }
+            self.lose(key, if is_own { Causal::Unknown } else { Causal::LetGo }, None);
             self.feed.push((key.clone(), header.clone(), Cause::ObservedRemove));
         }
         self.records.remove(key);

@@ -296,6 +296,32 @@ def test_up_tries_a_broken_binary_on_one_host_only(world):
     ended.failed("rolled back")
 
 
+def test_a_failed_upgrade_keeps_its_binary_on_migrated_data_and_a_rerun_continues(world):
+    hosts = world.install(3)
+    hosts[0].put("strong/value", "kept")
+    mended, data = world.home / "mended", "/var/lib/kvs/data"
+    migrating = f"""#!/bin/sh
+        if [ "$1" = serve ]; then
+            [ -e '{mended}' ] || {{ mv {data}/db-9 {data}/db-10; exit 1; }}
+            mv {data}/db-10 {data}/db-9
+        fi
+        exec '{world.program}' "$@"
+    """.encode()
+    world.replace_program(migrating)
+
+    def upgraded():
+        return sum(host.program.stat().st_size == len(migrating) for host in hosts)
+
+    for _ in range(2):
+        world.cluster("upgrade", converge=BRIEFLY).failed()
+        assert upgraded() == 1
+    mended.touch()
+    world.must("upgrade")
+    assert upgraded() == 3
+    for host in hosts:
+        host.await_value("strong/value", "kept")
+
+
 def test_a_host_with_data_from_a_trial_is_refused(world):
     (production,) = world.install(1)
     production.put("app/value", "production")

@@ -121,7 +121,9 @@ async fn read(archive: &Path) {
     let files = unpack(archive);
     let path = |name: &str| files.path().join(name).to_str().unwrap().to_owned();
     kvs(["restore", &path("backup"), "--data-dir", &path("restored")]).expect(0);
-    for name in ["member", "restored", "site"] {
+    for name in ["member", "restored", "site", "backup"] {
+        let exported = kvs(["export", "app", "--from", &path(name)]).expect(0).text();
+        assert!(exported.contains("app/large"), "{name}");
         kvs(["verify", "--data-dir", &path(name)]).expect(0);
     }
     let restored = members().place("n1", &[]);
@@ -164,6 +166,45 @@ async fn the_files_of_every_release_can_be_read() {
         if release.join("shop.tar.gz").exists() {
             shop::read(&release.join("shop.tar.gz")).await;
         }
+    }
+}
+
+/// The store's own tests kill the migration of the rows.
+#[tokio::test]
+async fn an_old_directory_is_renamed_whatever_was_interrupted() {
+    let cases: [(&str, &[&str]); 5] = [
+        ("db-8", &["db-8.partial", "db-8.new", "db-8.checkpoint"]),
+        ("db-8.new", &[]),
+        ("db-9", &[]),
+        ("locked", &[]),
+        ("repaired", &[]),
+    ];
+    for (name, leftovers) in cases {
+        let files = unpack(Path::new("tests/fixtures/0.5.0/files.tar.gz"));
+        let dir = files.path().join("member");
+        let (old, path) = (dir.join("db-8"), dir.to_str().unwrap());
+        let mut place = members().place("n1", &[]);
+        place.set("node.data_dir", path);
+        match name {
+            "locked" => {
+                let running = fs::File::open(&old).unwrap();
+                running.lock().unwrap();
+                place.start_in_vain().failed(2, &["in use"]);
+                assert!(old.exists());
+            }
+            "repaired" => drop(kvs(["repair", "--data-dir", path]).expect(0)),
+            name => fs::rename(&old, dir.join(name)).unwrap(),
+        }
+        leftovers.iter().for_each(|name| fs::create_dir(dir.join(name)).unwrap());
+        let mut n1 = start_in(place, path).await;
+        n1.reads("/kv/late", "x").await;
+        let reports = n1.client.get("/superseded").await.json();
+        assert_eq!(reports["items"][0]["lost"]["text"], "lost", "{name}");
+        assert_eq!((reports["items"].get(1), &reports["truncated"]), (None, &json!(false)));
+        n1.stop().await;
+        assert!(dir.join("db-9").exists() && !old.exists(), "{name}");
+        assert!(leftovers.iter().all(|name| !dir.join(name).exists()));
+        kvs(["verify", "--data-dir", path]).expect(0);
     }
 }
 

@@ -37,7 +37,7 @@ fn the_bytes_of_a_ping_and_its_response_are_golden() {
     assert_eq!(
         hex(&answer(&mut lone(), &ping)),
         "04090909090909090900000000000000000000000000000001026e31fd00401e18240a060000000a00000101\
-         000a000001fbe903000a000001fbd10705302e352e30"
+         000a000001fbe903000a000001fbd10705302e362e30"
     );
 }
 

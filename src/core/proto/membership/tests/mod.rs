@@ -31,7 +31,7 @@ fn member(id: u128, port: u16) -> Member {
         gossip: address(port),
         peer: address(port + 1000),
         http: address(port + 2000),
-        software: "0.5.0".into(),
+        software: "0.6.0".into(),
     }
 }
 
@@ -629,8 +629,8 @@ fn the_bytes_are_golden() {
     assert_eq!(
         hex(&bytes),
         "0200000000000000000000000000000001026e31fd00401e18240a060000000a00000101000a000001fbe9\
-         03000a000001fbd10705302e352e3005000100000000000000000000000000000002026e32fd00401e18240a\
-         060000000a00000102000a000001fbea03000a000001fbd20705302e352e30fb2c01000907"
+         03000a000001fbd10705302e362e3005000100000000000000000000000000000002026e32fd00401e18240a\
+         060000000a00000102000a000001fbea03000a000001fbd20705302e362e30fb2c01000907"
     );
     let identity = MemberIdentity { member: large(3), generation: 1, stage: Stage::Serving };
     let mut bytes = Vec::new();

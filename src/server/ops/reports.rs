@@ -1,8 +1,6 @@
 //! The writes that lost a merge: this node's own and, on a member, those that the other nodes have
 //! reported.
 
-use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,37 +18,17 @@ use kvs_core::model::site::SiteNumber;
 use kvs_core::model::{Dot, Key, NodeId, Prefix};
 use kvs_store::feed::FeedPosition;
 use kvs_store::{
-    BASE_BYTES_MAX, Causal, Dismissal, Reporter, Resolution, SharedReports, StorageError, Store,
-    Superseded, Write, WriteError,
+    BASE_BYTES_MAX, Causal, Dismissal, Report, Reporter, Resolution, StorageError, Write,
 };
 
 /// How often the reports of former members are measured. By then a new member knows the others.
 const EVICT_EVERY: Duration = Duration::from_secs(600);
+/// The pause between two evictions while new reports keep coming.
+const EVICT_PAUSE: Duration = Duration::from_secs(1);
 
-/// How far a client has read this node's own reports, and those of the other nodes.
-#[derive(Clone, Copy)]
-pub(crate) struct ReportCursor {
-    own: FeedPosition,
-    shared: Option<FeedPosition>,
-}
-
-impl ReportCursor {
-    pub(crate) fn parse(text: &str) -> Result<Self, Error> {
-        let mut parts =
-            text.splitn(2, '_').map(|part| FeedPosition::parse(part).ok_or(Error::BAD_CURSOR));
-        Ok(Self { own: parts.next().ok_or(Error::BAD_CURSOR)??, shared: parts.next().transpose()? })
-    }
-}
-
-impl fmt::Display for ReportCursor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.own.fmt(f)?;
-        self.shared.map_or(Ok(()), |shared| write!(f, "_{shared}"))
-    }
-}
-
-pub(crate) struct LossReport {
-    pub(crate) writes: Superseded,
+/// A report with the names of the nodes that it is about.
+pub(crate) struct NamedReport {
+    pub(crate) report: Report,
     /// The site that has reported it to this member.
     pub(crate) site: Option<String>,
     /// The member that has reported it.
@@ -62,31 +40,31 @@ pub(crate) struct LossReport {
     pub(crate) is_unverified: bool,
 }
 
-pub(crate) struct ReportPage {
-    pub(crate) items: Vec<LossReport>,
-    pub(crate) next: ReportCursor,
+pub(crate) struct NamedPage {
+    pub(crate) items: Vec<NamedReport>,
+    pub(crate) next: FeedPosition,
     pub(crate) truncated: bool,
 }
 
 /// The reports of lost writes that this node has.
 #[derive(Clone, Copy)]
-pub(crate) struct LostWrites<'a> {
+pub(crate) struct Reports<'a> {
     ops: &'a Arc<Ops>,
 }
 
-impl<'a> LostWrites<'a> {
+impl<'a> Reports<'a> {
     pub(crate) fn new(ops: &'a Arc<Ops>) -> Self {
         Self { ops }
     }
 
-    /// Lists the lost writes of a key and of those under it, oldest first, and this node's before the others'.
+    /// Lists the lost writes of a key and of those under it, in the order in which they were found.
     pub(crate) async fn list(
         self,
         caller: &Caller,
         prefix: &Prefix,
-        since: Option<ReportCursor>,
+        since: Option<FeedPosition>,
         limit: Option<usize>,
-    ) -> Result<Reserved<ReportPage>, Error> {
+    ) -> Result<Reserved<NamedPage>, Error> {
         caller.check_read_prefix(prefix)?;
         self.ops.check_serving()?;
         let limit = limit.unwrap_or(ITEMS_MAX);
@@ -98,54 +76,15 @@ impl<'a> LostWrites<'a> {
         let values = page_bytes_max.min(limit.saturating_mul(report_bytes_max));
         let bytes = CONTENT_FACTOR * values + 3 * limit * ITEM_BYTES_MAX;
         let permit = self.ops.memory.responses.permit(caller.address, bytes).await?;
-        let own = self
-            .ops
-            .store()
-            .reports()
-            .page(prefix, since.map(|it| it.own), limit, limits.body_bytes_max)
-            .await?;
-        let mut page = ReportPage {
-            items: own.items.into_iter().map(|writes| describe(self.ops, writes, None)).collect(),
-            next: ReportCursor { own: own.next, shared: since.and_then(|it| it.shared) },
-            truncated: own.truncated,
-        };
-        if self.ops.node.hub.is_some() {
-            let bytes_max = values.min(limits.body_bytes_max);
-            page = self.fill_from_others(page, prefix.clone(), limit, bytes_max).await?;
-        }
-        let writes = page.items.iter().map(|report| &report.writes);
+        let bytes_max = values.min(limits.body_bytes_max);
+        let page = self.ops.store().reports().page(prefix, since, limit, bytes_max).await?;
+        let items = page.items.into_iter().map(|report| name(self.ops, report)).collect();
+        let page = NamedPage { items, next: page.next, truncated: page.truncated };
+        let writes = page.items.iter().map(|named| &named.report);
         let entries = writes
             .flat_map(|it| std::iter::once(&it.lost).chain(&it.winner).chain(it.base.entry()));
         let text_bytes = entries.map(|entry| memory::envelope_bytes(entry.content_bytes())).sum();
         Ok(Reserved::new(page, text_bytes, permit))
-    }
-
-    async fn fill_from_others(
-        self,
-        mut page: ReportPage,
-        prefix: Prefix,
-        limit: usize,
-        bytes_max: usize,
-    ) -> Result<ReportPage, StorageError> {
-        let ops = Arc::clone(self.ops);
-        with_index(self.ops, move |store, index| {
-            index.update(store)?;
-            let mut bytes: usize = page.items.iter().map(|it| it.writes.content_bytes()).sum();
-            for (at, found) in
-                index.after(page.next.shared).filter(|it| prefix.names_or_covers(&it.1.key))
-            {
-                bytes += found.bytes;
-                if page.items.len() >= limit || (bytes > bytes_max && !page.items.is_empty()) {
-                    break;
-                }
-                page.next.shared = Some(at);
-                page.truncated |= index.has_more(&found.by);
-                let writes = found.load(store)?;
-                page.items.extend(writes.map(|writes| describe(&ops, writes, Some(&found.by))));
-            }
-            Ok(page)
-        })
-        .await
     }
 
     /// Removes the reports of a lost write, or only those of one `site`, and returns their number.
@@ -224,75 +163,36 @@ impl<'a> LostWrites<'a> {
         uuid: Uuid,
         site: Option<String>,
     ) -> Result<Vec<(Key, bool)>, StorageError> {
-        let Some(hub) = self.ops.node.hub.clone() else { return Ok(Vec::new()) };
-        let key = key.clone();
-        with_index(self.ops, move |store, index| {
-            index.update_sites(store)?;
-            let found = index.of_sites(&key, uuid).filter_map(|report| {
-                let number = report.by.site()?;
-                let is_meant = site.as_ref().is_none_or(|it| *it == name_of(&hub, number));
-                is_meant.then(|| (report.place.clone(), is_verified(&hub, number, &key)))
-            });
-            Ok(found.collect())
-        })
-        .await
+        let Some(hub) = &self.ops.node.hub else { return Ok(Vec::new()) };
+        let mut found = self.ops.store().reports().of_sites(key, uuid).await?;
+        found.retain(|(number, _)| site.as_ref().is_none_or(|it| *it == name_of(hub, *number)));
+        Ok(found
+            .into_iter()
+            .map(|(number, place)| (place, is_verified(hub, number, key)))
+            .collect())
     }
 
-    /// Counts this node's own reports, and those of each other member.
-    pub(super) async fn count_by_member(ops: &Ops) -> Result<BTreeMap<NodeId, u32>, StorageError> {
-        let own = u32::try_from(ops.store().reports().count()).unwrap_or(u32::MAX);
-        let mut counts = BTreeMap::from([(ops.node_id(), own)]);
-        with_index(ops, move |store, index| {
-            index.update_members(store)?;
-            for (_, report) in index.after(None) {
-                if let Reporter::Member(id, _) = report.by {
-                    *counts.entry(id).or_default() += 1;
-                }
-            }
-            Ok(counts)
-        })
-        .await
-    }
-
-    /// Keeps the reports of former members within their limit. Runs until it is dropped.
+    /// Keeps the reports of this member, and those of former members, within their limit. Runs until
+    /// it is dropped.
     pub(crate) async fn run_eviction(self) -> ! {
+        let (reports, started) = (self.ops.store().reports(), self.ops.clock().instant());
         loop {
-            tokio::time::sleep(EVICT_EVERY).await;
-            if self.ops.node.hub.is_some()
-                && self.ops.check_serving().is_ok()
-                && let Err(error) = self.evict().await
+            let _ = tokio::time::timeout(EVICT_EVERY, reports.added()).await;
+            let knows_members = self.ops.clock().instant() - started >= EVICT_EVERY
+                && self.ops.node.hub.is_some()
+                && self.ops.check_serving().is_ok();
+            let members: Vec<_> = self.ops.node.members.borrow().iter().map(|it| it.0.id).collect();
+            if let Err(error) =
+                reports.evict(move |id| knows_members && !members.contains(&id)).await
             {
-                tracing::warn!(%error, "cannot evict the reports of former members");
+                tracing::warn!(%error, "cannot keep the lost-write reports within their limit");
             }
-        }
-    }
-
-    async fn evict(self) -> Result<(), WriteError> {
-        loop {
-            let members = self.ops.node.members.borrow().clone();
-            let surplus = with_index(self.ops, move |store, index| {
-                index.update_members(store)?;
-                index.surplus(store, |id| members.iter().any(|(it, _)| it.id == id))
-            });
-            let surplus = surplus.await?;
-            if surplus.is_empty() {
-                return Ok(());
-            }
-            self.ops.store().reports().evict(surplus).await?;
+            tokio::time::sleep(EVICT_PAUSE).await;
         }
     }
 }
 
-async fn with_index<T: Send + 'static>(
-    ops: &Ops,
-    read: impl FnOnce(&Store, &mut SharedReports) -> T + Send + 'static,
-) -> T {
-    let mut index = Arc::clone(&ops.shared_reports).lock_owned().await;
-    ops.store().blocking(move |store| read(store, &mut index)).await
-}
-
-/// Adds the names to a report that another node has made, or else this one.
-fn describe(ops: &Ops, writes: Superseded, by: Option<&Reporter>) -> LossReport {
+fn name(ops: &Ops, report: Report) -> NamedReport {
     let (me, hub) = (ops.member(), ops.node.hub.as_ref());
     let name_of_node = |id: NodeId| match SiteNumber::of_node(id) {
         _ if id == me.id => Some(me.name.clone()),
@@ -302,20 +202,20 @@ fn describe(ops: &Ops, writes: Superseded, by: Option<&Reporter>) -> LossReport 
             members.iter().find(|(it, _)| it.id == id).map(|(it, _)| it.name.clone())
         }
     };
-    let site = by.and_then(Reporter::site).zip(hub);
-    let name = match by {
-        Some(Reporter::Member(_, name)) => name.clone(),
+    let site = report.by.site().zip(hub);
+    let name = match &report.by {
+        Reporter::Member(_, name) => name.clone(),
         _ => site.map_or_else(|| me.name.clone(), |(site, hub)| name_of(hub, site)),
     };
     // A node reports its own writes, apart from copies. So a site cannot blame another node.
-    let is_copy = writes.causal == Causal::LetGo;
-    LossReport {
-        lost_by: if is_copy { name_of_node(writes.lost.header.origin) } else { Some(name.clone()) },
-        won_by: writes.winner.as_ref().and_then(|winner| name_of_node(winner.header.origin)),
+    let is_copy = report.causal == Causal::LetGo;
+    NamedReport {
+        lost_by: if is_copy { name_of_node(report.lost.header.origin) } else { Some(name.clone()) },
+        won_by: report.winner.as_ref().and_then(|winner| name_of_node(winner.header.origin)),
         member: (site.is_none() && !ops.is_site()).then(|| name.clone()),
         site: site.is_some().then_some(name),
-        is_unverified: site.is_some_and(|(site, hub)| !is_verified(hub, site, &writes.key)),
-        writes,
+        is_unverified: site.is_some_and(|(site, hub)| !is_verified(hub, site, &report.key)),
+        report,
     }
 }
 
