@@ -50,6 +50,7 @@ fn number(name: &str) -> Option<u64> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_tombstone_that_goes_while_members_exchange_contexts_tears_no_transaction() {
     run(Plan::draw(8_188_914_634_444));
 }

@@ -61,7 +61,8 @@ def test_thousands_of_calls_at_once_need_few_files(driver, node):
     calls = [read() for _ in range(3000)]
     node.thaw()
     # On a busy machine, the node sheds some. A retry would also hide a lack of files.
-    assert set(outcomes(calls)) - {"overloaded"} == {"ok"}
+    ended = outcomes(calls)
+    assert set(ended) <= {"ok", "overloaded"} and ended.count("ok") > len(calls) / 2
 
 
 @queueing

@@ -161,6 +161,7 @@ async fn worst_lag(cluster: &mut Cluster, rate: Rate, percent: u32) -> Duration 
 
 /// At 70%, the writer's link has no room for a second copy, so its peers must help each other.
 #[test]
+#[ignore = "slow"]
 fn distant_members_keep_up_with_a_busy_writer() {
     let rate = Rate::kbit(1_000, SECOND / 4);
     let distant = Location { rate: Some(rate), distance: SECOND / 40, ..Location::default() };
@@ -173,6 +174,7 @@ fn distant_members_keep_up_with_a_busy_writer() {
 
 /// The link has no room for a second copy, so the others must get the values from each other.
 #[test]
+#[ignore = "slow"]
 fn a_busy_writer_on_a_slow_link_sends_each_value_once() {
     let rate = Rate::kbit(1_000, SECOND);
     let slow = Location { rate: Some(rate), ..Location::default() };

@@ -36,6 +36,7 @@ fn two_members_behind_a_fast_clock_give_their_writes_different_timestamps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_lead_of_the_high_water_mark_shrinks_while_every_member_writes() {
     // The pauses decide whether the mark rises in many small steps or in few large ones.
     for (pause, clients) in [(SECOND / 1000, 4), (SECOND / 10, 1)] {

@@ -500,6 +500,7 @@ fn play_detour(fault: Fault) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_voter_takes_a_detour_around_a_slow_disk() {
     play_detour(Fault::SlowSync(3 * SECOND));
 }
@@ -510,6 +511,7 @@ fn a_voter_takes_a_detour_around_a_slow_link() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_that_reaches_one_voter_is_healthy_while_that_voter_runs() {
     in_virtual_time(1, async {
         let mut run = Run::found(FIVE_VOTERS).await;

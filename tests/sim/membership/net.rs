@@ -110,7 +110,7 @@ pub fn member(of: u16, port: u16, started: Duration) -> Member {
         gossip: address(port),
         peer: address(port + 10_000),
         http: address(port + 20_000),
-        software: "0.5.0".into(),
+        software: "0.6.0".into(),
     }
 }
 

@@ -49,7 +49,7 @@ fn a_second_machine_is_refused_by_every_hub() {
             script.put(SITE, "unsent").await;
             let fleet = &mut script.fleet;
             if is_from_older_hub {
-                // A hub of 0.5.0 leaves only a status.
+                // A hub of 0.5.0 has stored only a status.
                 let keys = fleet.audit.held(0).map(|(key, _)| key.clone());
                 let started = keys.filter(|key| key.as_str().starts_with(".kvs/started/"));
                 let deletes: Vec<_> = started.map(|key| (key, None)).collect();

@@ -12,8 +12,9 @@ use kvs_core::proto::context::{Run, SITE_RUNS_MAX};
 use kvs_core::proto::site::Join;
 use kvs_exemptions::Exemption;
 use kvs_runtime::clock::{Clock, Source as _};
+use kvs_store::Store;
+use kvs_store::layout::{decode_report, parse_place};
 use kvs_store::repair::repair;
-use kvs_store::{LostWrite, Store};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use tokio::time::{Instant, sleep};
@@ -484,9 +485,9 @@ impl Fleet {
                 let is_report = SiteNumber::of_report(&key).is_some() && !record.body.is_empty();
                 if slot == 0 && is_report && Some(origin) != self.audit.thief {
                     self.audit.count("reports read on members");
-                    is_intact &= LostWrite::decode(&record.body).is_some_and(|it| {
+                    is_intact &= decode_report(&key, &record.body).is_some_and(|it| {
                         it.lost.body.is_some()
-                            && LostWrite::describes(&key, it.lost.header.version.uuid)
+                            && parse_place(&key).map(|it| it.1) == Some(it.lost.header.version.uuid)
                     });
                 }
                 if !is_intact {

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use kvs_core::model::{ContentType, Key, Prefix, Timestamp};
+use kvs_core::model::{ContentType, Key, Timestamp};
 use kvs_exemptions::{Exemption, judge};
 use kvs_runtime::clock::Source as _;
 use kvs_store::{Change, Lifetime, Write};
@@ -157,8 +157,7 @@ impl Shop {
         self.fleet.pass(SLACK).await;
         let (truth, is_connected) = (self.truth(), self.cut.is_none());
         let store = self.fleet.store(SITE).expect("it is up");
-        let reports = store.reports().page_now(&Prefix::all(), None, usize::MAX, usize::MAX);
-        let reports = reports.expect("the disk is good").items;
+        let reports = store.reports().own_now().items;
         for value in &mut self.values {
             let is_live_on = |slot| {
                 let found = self.fleet.store(slot).expect("it is up").head_now(&value.key);
@@ -182,7 +181,7 @@ impl Shop {
     }
 
     async fn reports(&self) -> u64 {
-        self.fleet.store(SITE).expect("it is up").reports().count() as u64
+        self.fleet.store(SITE).expect("it is up").reports().own_now().items.len() as u64
     }
 }
 

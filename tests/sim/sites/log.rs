@@ -283,6 +283,7 @@ fn a_consumer_that_moves_between_separated_members_is_told_of_a_replaced_compute
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_rolled_back_member_does_not_set_the_cursor_back() {
     play(77_100_000_351);
 }

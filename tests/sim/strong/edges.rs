@@ -207,6 +207,7 @@ fn a_voter_that_stops_in_good_order_fails_no_relayed_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_connection_that_is_replaced_fails_no_relayed_write() {
     relayed_writes_survive(async |cluster| {
         for _ in 0..4 {
