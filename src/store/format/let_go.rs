@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `2`, the report's number | a [`MemberReport`] |
 //!
-//! Lower keys are those of [`db8`](super::db8).
+//! Lower keys are those of [`db8`].
 
 use super::check::Verifier;
 use super::overlay::Overlay;

@@ -7,7 +7,7 @@ const MISS: u64 = 64;
 /// The maximum length of a split key, which bounds the search.
 const CUT_BYTES_MAX: usize = 64;
 
-/// Implements [`Engine::cuts`] on top of the size estimate `bytes_before`.
+/// Implements [`Engine::cuts`](crate::engine::Engine::cuts) on top of the size estimate `bytes_before`.
 pub(super) fn cuts(parts: usize, bytes_before: impl Fn(&[u8]) -> u64) -> Vec<Vec<u8>> {
     let all = bytes_before(&[u8::MAX]);
     let parts = u64::try_from(parts).unwrap_or(u64::MAX).min(all / PART_BYTES_MIN);
