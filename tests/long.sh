@@ -149,6 +149,8 @@ run_install() {
     local clone=$PWD
     prepare_pytest
     prepare_clients
+    # Cargo would take a crate that it has built from another commit for up to date.
+    rm -rf "$releases"/install/release/build/kvs{,-*}
     # The checkout's .cargo/config.toml must not apply.
     (
         if [[ $* != --full ]]; then
