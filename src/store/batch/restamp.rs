@@ -8,7 +8,7 @@ use super::WriteBatch;
 use crate::engine::StorageError;
 use crate::format::records::visit_headers;
 use crate::format::{LocalFlags, NewValue, Stored, checked_key};
-use kvs_core::model::{Header, Key};
+use kvs_core::model::{Dot, Header, Key};
 use kvs_core::proto::context::CausalContext;
 
 impl WriteBatch<'_> {
@@ -46,17 +46,28 @@ impl WriteBatch<'_> {
     }
 
     /// Writes the matching records again under new dots, and returns their number.
+    ///
+    /// A site sends its writes in the order of their dots, and goes by the gaps that overwritten ones
+    /// have left. So the new dots keep both.
     fn give_new_dots(
         &mut self,
         is_wrong: impl FnMut(&Header, LocalFlags) -> bool,
     ) -> Result<usize, StorageError> {
-        let keys = self.find_keys(usize::MAX, is_wrong)?;
-        for key in &keys {
-            if let Some(old) = self.current(key)? {
-                self.assign_new_dot(key, &old);
-            }
+        let mut records = Vec::new();
+        for key in self.find_keys(usize::MAX, is_wrong)? {
+            records.extend(self.current(&key)?.map(|old| (key, old)));
         }
-        Ok(keys.len())
+        records.sort_by_key(|(_, old)| old.header.dot);
+        let mut previous = None;
+        for (key, old) in &records {
+            let dot = old.header.dot;
+            let expected = previous.replace(dot).map_or(Dot::new(dot.actor, 1), Dot::next);
+            if self.shared.is_site() && dot != expected {
+                self.use_dot(self.next_dot());
+            }
+            self.assign_new_dot(key, old);
+        }
+        Ok(records.len())
     }
 
     /// Stores the current record of `key` again under this node's next dot, and forgets its old one.
@@ -89,5 +100,35 @@ impl WriteBatch<'_> {
             }
         }
         Ok(keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use crate::Settings;
+    use crate::engine::memory::Memory;
+    use crate::tests::{Opened, START, header_of, put, settings};
+    use kvs_core::model::{SiteNumber, Timestamp};
+    use kvs_core::proto::context::{CausalContext, Run};
+    use kvs_runtime::clock::Fixed;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn new_dots_keep_the_order_and_the_gaps_of_a_sites_writes() {
+        let settings = Settings { site: Some(SiteNumber::new_id([1; 16])), ..settings() };
+        let site =
+            Opened::with(Arc::new(Memory::default()), &Fixed::new(START, 1), &settings).store;
+        site.sessions().open(Timestamp::saturating(START)).await.unwrap().unwrap();
+        for at in ["z", "m", "y", "a", "m"] {
+            site.write(put(at, b"sold")).await.unwrap();
+        }
+        let of_a_copy = header_of(&site, "m").dot.next();
+        assert!(site.site().advance_actor_past(Run::up_to(of_a_copy).into()).await.unwrap());
+
+        let dots = ["z", "y", "a", "m"].map(|at| header_of(&site, at).dot);
+        assert!(dots[0] > of_a_copy);
+        assert_eq!(dots.map(|dot| dot.counter.get()), [1, 3, 4, 5]);
+        assert_eq!(*site.sessions().context(), CausalContext::from(Run(dots[0], dots[3])));
     }
 }
