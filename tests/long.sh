@@ -64,7 +64,7 @@ trap 'rm -rf "$work"' EXIT
 previous_release=244fcbdb
 oldest_release=694afc22
 # The last commit on which the tests have caught all mutants.
-mutants_caught=a50259a3
+mutants_caught=00a4b976
 releases=$(realpath -m "$CARGO_TARGET_DIR/releases")
 
 debug=${KVS_TEST_BIN:-$CARGO_TARGET_DIR/debug/kvs}
